@@ -111,6 +111,8 @@ impl BucketStore {
         let backoff =
             BackoffConfig { init_backoff: patience.first_wait, max_backoff: Duration::from_secs(5), base: 2.0 };
         let retry = RetryConfig { backoff, max_retries: patience.retries, retry_timeout: Duration::from_secs(120) };
+        // Objects are removed one by one, and not every service has DeleteObjects.
+        let builder = builder.with_disable_bulk_delete(true);
         let built = builder.with_bucket_name(bucket).with_retry(retry).build().map_err(|error| {
             Failure::new(
                 format!("cannot use the bucket {bucket}"),

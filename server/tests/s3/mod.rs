@@ -157,6 +157,11 @@ impl Proxy {
     /// Passes a request on, or lets it go wrong. An error cuts the connection.
     async fn pass(&self, request: Request<Incoming>) -> Result<Response<Answer>, std::io::Error> {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        // As a service without DeleteObjects.
+        if request.uri().query().is_some_and(|query| query.starts_with("delete")) {
+            let answer = Response::builder().status(StatusCode::NOT_IMPLEMENTED).body(whole(Bytes::new()));
+            return Ok(answer.expect("a status alone"));
+        }
         let wrong = self.draw();
         match wrong {
             Some(Wrong::Refused) => return Ok(broken()),
