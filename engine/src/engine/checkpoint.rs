@@ -64,7 +64,7 @@ impl Engine {
     /// The finished checkpoint.
     #[must_use]
     pub fn checkpointed(&self) -> AppliedState {
-        self.core.meta.lock().value.checkpoint.clone()
+        self.core.durable_meta.lock().checkpoint.clone()
     }
 
     /// How far the consensus may purge now: the last entry that neither the checkpoint, a pin nor the retention needs.
@@ -175,7 +175,6 @@ impl Core {
             meta.checkpoint = target.clone();
         });
         finished.map_err(Unfinished::of_write)?;
-        *self.finished.lock() = target.log_id;
         // Before the versions go: who finds none compares with this.
         store.data.written(&pages);
         for (number, _) in &pages {
@@ -205,7 +204,7 @@ impl Core {
 
     /// Hands `purge` the last frame that neither the checkpoint, a pin nor the retention needs, if there is one.
     fn with_purge_bound<T>(&self, store: &Store, purge: impl FnOnce(LogIndex) -> T) -> Option<T> {
-        let checkpointed = self.meta.lock().value.checkpoint.log_id?;
+        let checkpointed = self.durable_meta.lock().checkpoint.log_id?;
         // A pin, like the retention, names the first frame that must stay.
         // What is only kept so that others catch up more cheaply goes before writes are refused for ever.
         let retention = match self.space(store).level {

@@ -145,3 +145,14 @@ fn a_panic_of_the_checkpoint_thread_is_a_failure() {
     assert!(why.contains("an observer of a test panics"), "{why}");
     assert!(engine.begin_batch().is_err());
 }
+
+#[test]
+fn a_sync_of_node_meta_that_hangs_holds_up_no_question_about_the_engine() {
+    let engine = make(Arc::new(SimDisk::new(1)), Path::new("/db"), options());
+    let _syncing = engine.core.meta.lock();
+    let (asked, (answer, answers)) = (engine.clone(), mpsc::channel());
+    std::thread::spawn(move || {
+        answer.send((asked.identity(), asked.checkpointed(), asked.status(), asked.purge_limit())).is_ok()
+    });
+    answers.recv_timeout(PATIENCE).expect("none of them waits for the sync");
+}

@@ -94,6 +94,8 @@ pub struct Engine {
 pub(crate) struct MetaFile {
     slots: SlotFile,
     pub(crate) value: NodeMeta,
+    /// [`Core::durable_meta`].
+    durable: Arc<Mutex<NodeMeta>>,
 }
 
 impl MetaFile {
@@ -104,6 +106,7 @@ impl MetaFile {
         let mut value = self.value.clone();
         change(&mut value);
         self.slots.write(&value.encode())?;
+        self.durable.lock().clone_from(&value);
         self.value = value;
         Ok(())
     }
@@ -126,6 +129,8 @@ pub(crate) struct Core {
     pub(crate) options: EngineOptions,
     pub(crate) database_id: DatabaseId,
     pub(crate) meta: Mutex<MetaFile>,
+    /// A copy of its value for callers that must not wait for a slow disk: `meta` is locked during a sync.
+    pub(crate) durable_meta: Arc<Mutex<NodeMeta>>,
     pub(crate) vote_file: Arc<Mutex<SlotFile>>,
     pub(crate) vote: Mutex<Option<Vote>>,
     pub(crate) store: CurrentStore,
@@ -146,8 +151,6 @@ pub(crate) struct Core {
     pub(crate) purge_unasked: AtomicBool,
     pub(crate) observers: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
     pub(crate) bell: Bell,
-    /// Where the finished checkpoint is, without waiting for `node.meta` to be written.
-    pub(crate) finished: Mutex<Option<LogId>>,
     /// What may be accepted without a look at the disk.
     pub(crate) plenty: Mutex<room::Plenty>,
     /// Space for what was accepted.
@@ -204,7 +207,7 @@ impl Engine {
     /// Who this node is.
     #[must_use]
     pub fn identity(&self) -> NodeIdentity {
-        self.core.meta.lock().value.identity.clone()
+        self.core.durable_meta.lock().identity.clone()
     }
 
     /// Changes where the node listens and where others reach it; durable when this returns.

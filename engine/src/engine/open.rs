@@ -207,13 +207,14 @@ impl Engine {
         remove_other_generations(&*disk, directory, value.generation)?;
         let reserve = Arc::new(Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?);
         opened.store.journal.draw_on(reserve.clone());
+        let durable_meta = Arc::new(Mutex::new(value.clone()));
         let core = Arc::new(Core {
             disk,
             directory: directory.to_path_buf(),
             options,
             database_id: opened.database_id,
-            finished: Mutex::new(value.checkpoint.log_id),
-            meta: Mutex::new(MetaFile { slots: meta, value }),
+            meta: Mutex::new(MetaFile { slots: meta, value, durable: durable_meta.clone() }),
+            durable_meta,
             vote_file: Arc::new(Mutex::new(vote_file)),
             vote: Mutex::new(vote),
             store: CurrentStore::new(opened.store),

@@ -124,7 +124,7 @@ impl Core {
 
     /// What may be needed for all that is accepted and for frames of `bytes` more, in bytes.
     fn needed(&self, store: &Store, bytes: u64) -> u64 {
-        let checkpointed = *self.finished.lock();
+        let checkpointed = self.durable_meta.lock().checkpoint.log_id;
         let segment_bytes = store.journal.segment_bytes();
         let unasked = UNASKED_BYTES.min(segment_bytes / 16);
         store.journal.space_needed(bytes + unasked) + store.journal.bytes_behind(checkpointed) + bytes + unasked

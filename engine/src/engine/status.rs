@@ -79,7 +79,7 @@ impl Engine {
         let core = &self.core;
         let store = core.store();
         let staged = store.staged();
-        let checkpoint = core.meta.lock().value.checkpoint.clone();
+        let checkpoint = core.durable_meta.lock().checkpoint.clone();
         let (page_count, free_pages, applied) = {
             let head = store.head.lock();
             let free = head.allocator.as_ref().map(|allocator| u64::from(allocator.free_pages()));

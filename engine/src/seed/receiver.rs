@@ -365,7 +365,6 @@ impl SeedReceiver {
         }
         self.core.pins.go_along(old.generation, &store);
         current.replace(store);
-        *self.core.finished.lock() = checkpoint.log_id;
         drop(current);
         old.journal.note_replaced();
         old.retire(&self.core.disk);
