@@ -94,6 +94,7 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
         seedings_served: replica.seedings_served(),
         aim: membership.get_node(&id).map_or(Aim::Unspecified, |node| aim_to_wire(node.aim)).into(),
         working: Some(working),
+        clock_micros: Some(crate::merger::WallClock::system().micros()),
     }
 }
 

@@ -82,6 +82,7 @@ pub struct NodeConfig {
     pub seed_mib_s: u32,
     /// How much journal this node keeps for nodes that are filled, in MiB: as their source, and as the leader, which sends what
     /// was committed meanwhile. More than is written while a node is filled: else it is filled once more.
+    /// The same bound holds for the journal that is kept for the next backup.
     #[arg(long, env = "CALAMUS_SEED_HOLD_MIB", default_value_t = 8192, value_parser = clap::value_parser!(u32).range(64..), value_name = "MIB")]
     pub seed_hold_mib: u32,
     /// This directory was moved to another disk on purpose, and its original neither runs nor ran since. Needed once; a

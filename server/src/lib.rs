@@ -6,6 +6,7 @@
 //! serve       one node as a process: signals, readiness, end
 //! output      stdout and stderr of what runs for long: never waited for
 //! moved       telling the cluster where this node is
+//! clock       the time of day, by the majority of the members
 //! again       starting the process again when its consensus has stopped
 //! connections/  those that a node takes, within its limit of open files
 //! startup/    opening or making a node's directory, its socket, joining a cluster
@@ -27,6 +28,7 @@
 pub mod again;
 pub mod backup;
 pub mod cli;
+mod clock;
 pub mod config;
 pub mod connections;
 pub mod dev;

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use calamus_engine::Engine;
 use calamus_engine::env::Disk;
 use calamus_proto::v1::{AddRequest, Aim};
+use calamus_replication::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
 use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::watch;
@@ -29,8 +30,8 @@ use tonic::transport::Server;
 use tracing::{error, info, warn};
 
 use crate::backup::runs::Runs;
-use crate::backup::schedule;
 use crate::backup::targets::Targets;
+use crate::backup::{hold, schedule};
 use crate::config::NodeConfig;
 use crate::connections::{self, Connections, Counted};
 use crate::failure::Failure;
@@ -40,7 +41,7 @@ use crate::settings::Settings;
 use crate::signals::{Harmless, take};
 use crate::startup::first_start::{FirstStart, How};
 use crate::startup::{self, Opened, join, known};
-use crate::{again, disk, moved, output, parent, small_file};
+use crate::{again, clock, disk, moved, output, parent, small_file};
 
 /// Holds the process id while the node runs: `DIR/pid`.
 pub const PID_FILE: &str = "pid";
@@ -114,8 +115,9 @@ async fn run_node(config: &NodeConfig, door: disk::Door, ends: &mut Ends) -> Res
     let identity = engine.identity();
     small_file::write(&*disk, &config.dir, PID_FILE, format!("{}\n", std::process::id()).as_bytes())
         .map_err(|error| Failure::new("cannot write the file `pid`", error, "check the disk of --dir"))?;
-    let node = start_node(engine, config).await?;
     let (targets, runs) = (Targets::new(&settings.backup), Runs::default());
+    let holds = hold::begin(&engine, &targets, u64::from(config.seed_hold_mib) << 20);
+    let node = start_node(engine, config).await?;
     let wishes = Wishes::new(disk.clone(), &config.dir, targets.clone());
     wishes.at_start(&node, config.seed_from.as_ref())?;
     let (routes, health) = services::routes(&node, targets.clone(), runs.clone(), wishes)
@@ -146,6 +148,8 @@ async fn run_node(config: &NodeConfig, door: disk::Door, ends: &mut Ends) -> Res
         tokio::select! {
             became = member.run() => became,
             never = schedule::keep(&node, &settings.backup, &targets, &runs) => match never {},
+            never = hold::keep(holds) => match never {},
+            never = clock::keep(&node) => match never {},
             hand_over = ends.next() => {
                 info!(hand_over, "ending");
                 end_runs(runs).await;
@@ -172,6 +176,7 @@ async fn start_node(engine: Engine, config: &NodeConfig) -> Result<Node, Failure
         seed_hold_bytes: u64::from(config.seed_hold_mib) << 20,
         members_at: config.hosts(),
         reach: config.reach()?,
+        merger: MergerOptions { clock: WallClock(Arc::new(clock::now_micros)), ..MergerOptions::default() },
         ..ReplicationConfig::default()
     };
     Node::start(engine, replication).await.map_err(|error| {

@@ -195,7 +195,8 @@ fn chains_expire_and_a_dry_run_removes_nothing() {
     let would = good_json(&[&expire[..], &["--dry-run"]].concat());
     assert!(content(&bed.dir("backups")) == before);
     let did = good_json(&expire);
-    assert_eq!((&would["removed"], did["removed"].as_array().map(Vec::len)), (&did["removed"], Some(1)));
+    // The first full backup, and the increment that leads from it to the second.
+    assert_eq!((&would["removed"], did["removed"].as_array().map(Vec::len)), (&did["removed"], Some(2)));
     assert_eq!(good_json(&["backup", "list", "--at", &bed.place])["chains"].as_array().map(Vec::len), Some(2));
     assert_eq!(run(&["backup", "expire", "--at", &bed.place]).status.code(), Some(2), "no bound, no removal");
     assert!(good(&["backup", "expire", "--at", &bed.place, "--keep-days", "0"]).contains("1 chains stay"));

@@ -1,6 +1,8 @@
 //! Backups by schedule, by real processes: one node makes them, a follower where there is one, and another when it is gone, also
 //! when it goes in the midst of one.
 
+#[cfg(target_os = "linux")]
+mod clocks;
 mod common;
 
 use std::path::{Path, PathBuf};

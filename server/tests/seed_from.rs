@@ -50,6 +50,9 @@ impl Bed {
         bed.put(40);
         good(&["backup", "incremental", "--target", "near", "--node", bed.address()]);
         bed.put(41);
+        wait_for("the journal is purged, so that a new node needs pages", || {
+            bed.status("n1")?["purged"]["index"].as_u64()
+        });
         bed
     }
 

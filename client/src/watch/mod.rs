@@ -72,7 +72,7 @@ pub struct WatchOptions {
 pub struct WatchedTxn {
     /// Its number.
     pub txn_id: u64,
-    /// When its batch was made, in microseconds since 1970; never goes back.
+    /// When its batch was made, in microseconds since 1970. Goes back only if a clock is set back by over 2 s.
     pub wall_time_micros: u64,
     /// Each change with the name of its tree, in the order in which it was done.
     pub changes: Vec<(String, WatchChange)>,

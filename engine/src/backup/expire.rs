@@ -53,8 +53,9 @@ impl Backups {
             report.bytes += leftover.bytes;
         }
         let now = self.surroundings.wall_micros();
+        let began = beginnings(&catalog.chains, now);
         for (number, chain) in catalog.chains.iter().enumerate() {
-            if is_kept(&catalog.chains, number, keep, now) {
+            if is_kept(&began[number + 1..], keep, now) {
                 report.kept.push(chain.full().backup_id());
                 continue;
             }
@@ -83,7 +84,7 @@ impl Backups {
         self.remove(id)
     }
 
-    fn remove(&self, id: &BackupId) -> Result<(), ChainError> {
+    pub(super) fn remove(&self, id: &BackupId) -> Result<(), ChainError> {
         let mark = expired_name(id);
         self.store.put(&mark, b"")?;
         for object in self.store.list(&format!("{id}/"))?.into_iter().filter(|object| object.name != mark) {
@@ -93,13 +94,27 @@ impl Backups {
     }
 }
 
-/// Whether a chain stays. Chains go from the oldest on, without a gap: a chain between two that stay stays, too.
-fn is_kept(chains: &[Chain], number: usize, keep: Keep, now_micros: u64) -> bool {
-    let newest = number + 1 == chains.len();
-    let by_count = keep.chains.is_none_or(|most| chains.len() - number <= most);
-    // The chain is needed for points up to where the next one begins.
-    let age = |until: u64| Duration::from_micros(now_micros.saturating_sub(until));
-    let until = chains.get(number + 1).map_or(u64::MAX, |next| next.full().as_of_micros);
-    let by_age = keep.age.is_none_or(|most| age(until) <= most);
-    newest || (by_count && by_age)
+/// When each chain began at the latest, in microseconds since 1970. The times never decrease.
+///
+/// A backup that is dated in the future, or before an older one, was made by a wrong clock. It counts as made with the next
+/// backup that is neither, or now. So a clock that was behind removes nothing early, and one that was ahead keeps nothing late.
+fn beginnings(chains: &[Chain], now_micros: u64) -> Vec<u64> {
+    let (mut began, mut latest) = (Vec::new(), 0);
+    for (number, chain) in chains.iter().enumerate() {
+        for as_of in chain.backups.iter().map(|backup| backup.manifest.as_of_micros) {
+            if (latest..=now_micros).contains(&as_of) {
+                latest = as_of;
+                began.resize(number + 1, as_of);
+            }
+        }
+    }
+    began.resize(chains.len(), now_micros);
+    began
+}
+
+/// Whether a chain stays, given when the newer ones began. It is needed for points up to where the next one begins.
+fn is_kept(newer: &[u64], keep: Keep, now_micros: u64) -> bool {
+    let Some(until) = newer.first() else { return true };
+    let by_count = keep.chains.is_none_or(|most| newer.len() < most);
+    by_count && keep.age.is_none_or(|most| Duration::from_micros(now_micros - until) <= most)
 }

@@ -87,7 +87,7 @@ impl Backups {
             growing: None,
             put: None,
             due: None,
-            as_of_micros: parent.manifest.as_of_micros,
+            as_of_micros: parent.manifest.as_of_micros.min(self.surroundings.wall_micros()),
             full_bytes: chain.full().stored_bytes,
             increment_bytes: chain.increment_bytes(),
             parent,
@@ -122,7 +122,7 @@ impl<'f> Follower<'f> {
             }
             TailNext::TimedOut => {
                 // There was nothing behind what was read.
-                self.as_of_micros = self.as_of_micros.max(asked_micros);
+                self.as_of_micros = asked_micros;
                 if self.due.is_some_and(|due| self.elapsed() >= due) { self.save() } else { Ok(Followed::Nothing) }
             }
             TailNext::Closed => {

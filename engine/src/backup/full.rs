@@ -4,9 +4,11 @@
 //! 1. `progress` is put: from here on the folder is an interrupted backup, until the manifest is there.
 //! 2. Parts are put, one after the other; after each that holds only pages `progress` is put anew, and says which page is
 //!    next and which parts there are. A crash leaves parts of which `progress` may not know the last: that one is written again.
-//! 3. What stands in the folder and is none of this backup's parts is removed: an attempt before this one may have had more.
-//! 4. The manifest is put: now the backup is there. A crash before leaves an interrupted one, whose end is read anew.
-//! 5. `progress` is removed. A crash before leaves it beside the manifest, where it says nothing.
+//! 3. The previous chain gets a last increment, up to where this backup ends. Its name sorts before this backup's: after a crash
+//!    this one is still the newest, and is resumed. It comes before the manifest, so no crash leaves a gap between two chains.
+//! 4. What stands in the folder and is none of this backup's parts is removed: an attempt before this one may have had more.
+//! 5. The manifest is put: now the backup is there. A crash before leaves an interrupted one, whose end is read anew.
+//! 6. `progress` is removed. A crash before leaves it beside the manifest, where it says nothing.
 //!
 //! Memory: a chunk as it is, one compressed, what the source has read ahead, and what the place has not written yet: some MiB,
 //! or three times the longest frame.
@@ -15,6 +17,7 @@ use super::Backups;
 use super::chunk::{ChunkKind, PagesRaw, Raw, push_frame};
 use super::error::BackupError;
 use super::id::BackupId;
+use super::increment::ChainEnd;
 use super::interrupted::Interrupted;
 use super::manifest::{BackupKind, FORMAT_VERSION, Manifest, Membership, Position};
 use super::output::{Output, manifest_name, part_name, progress_name};
@@ -50,6 +53,7 @@ impl Backups {
         &self,
         engine: &Engine,
         id: BackupId,
+        previous: Option<&ChainEnd<'_>>,
         on_progress: OnProgress<'_>,
     ) -> Result<Manifest, BackupError> {
         let source = engine.seed_source(self.options.hold_bytes)?;
@@ -70,7 +74,7 @@ impl Backups {
             target: None,
             parts: Vec::new(),
         };
-        self.write_from(engine, known, source, on_progress)
+        self.write_from(engine, known, source, previous, on_progress)
     }
 
     /// Goes on with one that was interrupted.
@@ -82,10 +86,11 @@ impl Backups {
         &self,
         engine: &Engine,
         known: Interrupted,
+        previous: Option<&ChainEnd<'_>>,
         on_progress: OnProgress<'_>,
     ) -> Result<Manifest, BackupError> {
         let source = engine.resume_seed_source(known.resume(), self.options.hold_bytes)?;
-        self.write_from(engine, known, source, on_progress)
+        self.write_from(engine, known, source, previous, on_progress)
     }
 
     fn write_from(
@@ -93,6 +98,7 @@ impl Backups {
         engine: &Engine,
         known: Interrupted,
         source: SeedSource,
+        previous: Option<&ChainEnd<'_>>,
         on_progress: OnProgress<'_>,
     ) -> Result<Manifest, BackupError> {
         let id = BackupId::parse(&known.id).expect("it was made, or checked when it was read");
@@ -117,12 +123,12 @@ impl Backups {
             frame_count: 0,
             known,
         }
-        .run()
+        .run(engine, previous)
     }
 }
 
 impl Writing<'_> {
-    fn run(mut self) -> Result<Manifest, BackupError> {
+    fn run(mut self, engine: &Engine, previous: Option<&ChainEnd<'_>>) -> Result<Manifest, BackupError> {
         let mut as_of_micros = 0;
         let mut seen_page = self.known.next_page;
         let mut skip_to = |meter: &mut Meter<'_>, from: u32, to: u32| {
@@ -168,6 +174,9 @@ impl Writing<'_> {
         }
         self.output.end_part()?;
         let manifest = self.manifest(as_of_micros);
+        if let Some(previous) = previous {
+            self.backups.close_chain(engine, previous, &manifest, &mut self.meter)?;
+        }
         self.backups.finish(&self.id, &manifest)?;
         Ok(manifest)
     }
@@ -218,7 +227,7 @@ impl Writing<'_> {
 }
 
 impl Backups {
-    /// Steps 3 to 5: the backup is there, and nothing else in its folder.
+    /// Steps 4 to 6: the backup is there, and nothing else in its folder.
     pub(super) fn finish(&self, id: &BackupId, manifest: &Manifest) -> Result<(), BackupError> {
         self.remove_strangers(id, manifest)?;
         self.store.put(&manifest_name(id), &manifest.encode())?;

@@ -12,6 +12,9 @@ pub struct BackupId(String);
 
 const LENGTH: usize = 32;
 
+/// Names left free before a full backup. Each attempt to finish it may use one.
+const ROOM_MICROS: u64 = 1_000;
+
 impl BackupId {
     /// The name of a backup that begins now, by the wall clock in microseconds since 1970. Behind `newest`, whatever the
     /// clock says: the node that made that one may have had another.
@@ -28,12 +31,20 @@ impl BackupId {
         }
     }
 
+    /// The name of a full backup: as [`Self::new`], and with room before it for [`Self::before`].
+    pub(super) fn of_full(wall_micros: u64, draw: u128, newest: Option<&Self>) -> Self {
+        let earliest = newest.map_or(0, |newest| newest.micros() + ROOM_MICROS);
+        Self::new(wall_micros.max(earliest), draw, newest)
+    }
+
+    /// A name between `parent` and this full backup, for the increment that closes the chain of `parent`.
+    pub(super) fn before(&self, draw: u128, parent: &Self) -> Self {
+        Self::new(self.micros().saturating_sub(ROOM_MICROS), draw, Some(parent))
+    }
+
     fn at(micros: u64, draw: u32) -> Self {
-        let (seconds, micros) = (micros / 1_000_000, micros % 1_000_000);
-        let (days, second) = (seconds / 86_400, seconds % 86_400);
-        let (year, month, day) = date(days);
-        let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-        Self(format!("{year:04}{month:02}{day:02}t{hour:02}{minute:02}{second:02}.{micros:06}z-{draw:08x}"))
+        let moment = rfc3339(micros).replace(['-', ':'], "").to_ascii_lowercase();
+        Self(format!("{moment}-{draw:08x}"))
     }
 
     fn moment(&self) -> &str {
@@ -75,6 +86,15 @@ impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
+}
+
+/// Microseconds since 1970 in the form `2026-11-26T22:22:54.123456Z`.
+pub(super) fn rfc3339(micros: u64) -> String {
+    let (seconds, micros) = (micros / 1_000_000, micros % 1_000_000);
+    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let (year, month, day) = date(days);
+    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
 }
 
 /// The last microsecond of the year 9999.

@@ -12,6 +12,9 @@ use crate::engine::{Engine, Pin, PinError};
 use crate::ids::LogIndex;
 use crate::seed::SeedError;
 
+/// The newest backup of a chain, and a pin on the journal after it.
+pub(super) type ChainEnd<'c> = (&'c Backup, Pin);
+
 /// Why a backup was a full one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -82,6 +85,9 @@ impl BackupReport {
 impl Backups {
     /// Makes a full backup, while the node goes on. Goes on with the newest one that was interrupted, where it can.
     ///
+    /// If the journal reaches back to the newest chain, that chain gets a last increment, which ends where the full backup
+    /// ends. So the points between the two can be restored.
+    ///
     /// # Errors
     /// [`BackupError::Stopped`] when `on_progress` says so; those of the node and of the place.
     pub fn full(&self, engine: &Engine, on_progress: OnProgress<'_>) -> Result<BackupReport, BackupError> {
@@ -130,9 +136,10 @@ impl Backups {
     ) -> Result<BackupReport, BackupError> {
         let mut report =
             BackupReport { backup: None, full_because: Some(why), resumed: false, begun_anew_because: None };
+        let previous = self.chain_end(engine, catalog)?.ok();
         if let Some(known) = self.newest_interrupted(engine, catalog)? {
             let id = known.id.clone();
-            match self.resume_full(engine, known, &mut *on_progress) {
+            match self.resume_full(engine, known, previous.as_ref(), &mut *on_progress) {
                 Ok(manifest) => return Ok(BackupReport { backup: Some(manifest), resumed: true, ..report }),
                 Err(BackupError::Seed(SeedError::CannotResume(what))) => {
                     report.begun_anew_because = Some(format!("backup {id} was interrupted, and cannot go on: {what}"));
@@ -140,7 +147,9 @@ impl Backups {
                 Err(error) => return Err(error),
             }
         }
-        report.backup = Some(self.write_full(engine, self.new_id(catalog), on_progress)?);
+        let (wall, draw) = (self.surroundings.wall_micros(), self.surroundings.draw());
+        let id = BackupId::of_full(wall, draw, catalog.newest_id().as_ref());
+        report.backup = Some(self.write_full(engine, id, previous.as_ref(), on_progress)?);
         Ok(report)
     }
 
@@ -174,14 +183,21 @@ impl Backups {
         &self,
         engine: &Engine,
         catalog: &'c Catalog,
-    ) -> Result<Result<(&'c Backup, Pin), WhyFull>, BackupError> {
-        let Some(chain) = catalog.chains.last().filter(|chain| !is_followed_by_a_problem(chain, catalog)) else {
-            return Ok(Err(WhyFull::First));
-        };
-        if chain.is_long() {
+    ) -> Result<Result<ChainEnd<'c>, WhyFull>, BackupError> {
+        if let Some(chain) = open_chain(catalog).filter(|chain| chain.is_long()) {
             let (increment_bytes, full_bytes) = (chain.increment_bytes(), chain.full().stored_bytes);
             return Ok(Err(WhyFull::ChainIsLong { increment_bytes, full_bytes }));
         }
+        self.chain_end(engine, catalog)
+    }
+
+    /// As [`Self::next_increment`], however long the chain is.
+    fn chain_end<'c>(
+        &self,
+        engine: &Engine,
+        catalog: &'c Catalog,
+    ) -> Result<Result<ChainEnd<'c>, WhyFull>, BackupError> {
+        let Some(chain) = open_chain(catalog) else { return Ok(Err(WhyFull::First)) };
         let end = &chain.newest().manifest.end;
         let pin = match engine.pin("backup", end.next_index(), self.options.hold_bytes) {
             Ok(pin) => pin,
@@ -213,6 +229,50 @@ impl Backups {
         let total = engine.journal_bytes_from(next);
         let mut meter = Meter::new(&*self.surroundings, self.options.bytes_per_second, total, on_progress);
         let mut growing = Growing::begin(self, parent, id)?;
+        self.copy_frames(engine, &mut growing, until, pin, &mut meter)?;
+        let manifest = growing.manifest(as_of_micros, true);
+        self.finish(&growing.id, &manifest)?;
+        Ok(Some(manifest))
+    }
+
+    /// Adds a last increment to the chain before `full`, up to where `full` ends.
+    ///
+    /// If this node has lost the frames, the gap stays and is logged: the full backup matters more.
+    pub(super) fn close_chain(
+        &self,
+        engine: &Engine,
+        (parent, pin): &ChainEnd<'_>,
+        full: &Manifest,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), BackupError> {
+        if full.end.txn_id <= parent.manifest.end.txn_id {
+            return Ok(());
+        }
+        let parent = self.seal(parent)?;
+        let (from, until) = (parent.manifest.end.next_index(), full.end.next_index());
+        meter.more(engine.journal_bytes_from(from).saturating_sub(engine.journal_bytes_from(until)));
+        let id = full.backup_id().before(self.surroundings.draw(), &parent.manifest.backup_id());
+        let mut growing = Growing::begin(self, &parent, id.clone())?;
+        match self.copy_frames(engine, &mut growing, until, pin, meter) {
+            Ok(()) => self.finish(&id, &growing.manifest(full.as_of_micros, true)),
+            Err(error @ (BackupError::Pin(_) | BackupError::Storage(_))) => {
+                tracing::warn!(%error, "the points between the previous backup and this full one cannot be restored");
+                drop(growing);
+                Ok(self.remove(&id)?)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Copies the frames below `until` into complete parts.
+    fn copy_frames(
+        &self,
+        engine: &Engine,
+        growing: &mut Growing<'_>,
+        until: LogIndex,
+        pin: &Pin,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), BackupError> {
         while growing.track.next_index() < until {
             pin.check()?;
             let from = growing.track.next_index();
@@ -226,10 +286,7 @@ impl Backups {
             }
             pin.advance(growing.saved)?;
         }
-        growing.end_part()?;
-        let manifest = growing.manifest(as_of_micros, true);
-        self.finish(&growing.id, &manifest)?;
-        Ok(Some(manifest))
+        growing.end_part()
     }
 
     /// The backup as one that nothing is added to any more: only then may another name it by its hash.
@@ -244,8 +301,9 @@ impl Backups {
     }
 }
 
-/// Whether something that cannot be relied on is newer than the chain's end: it may have been its next increment.
-fn is_followed_by_a_problem(chain: &Chain, catalog: &Catalog) -> bool {
+/// The newest chain, unless something newer cannot be relied on: that may have been its next increment.
+fn open_chain(catalog: &Catalog) -> Option<&Chain> {
+    let chain = catalog.chains.last()?;
     let newest = chain.newest().manifest.backup_id();
-    catalog.problems.iter().any(|problem| problem.id >= newest)
+    catalog.problems.iter().all(|problem| problem.id < newest).then_some(chain)
 }

@@ -59,6 +59,8 @@ mod track;
 mod verify;
 
 #[cfg(test)]
+mod clock_test;
+#[cfg(test)]
 mod crash_test;
 #[cfg(test)]
 mod damage_test;

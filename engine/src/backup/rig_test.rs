@@ -23,11 +23,15 @@ use crate::ids::{DatabaseId, Digest, LogId, TxnId};
 use crate::journal::JournalOptions;
 use crate::journal::frame::{Frame, FrameKind, Payload};
 
-/// A clock that moves when it is asked to, or slept by; what is drawn is counted.
+/// A clock that moves when it is asked to, or slept by; what is drawn is counted; by how many seconds the wall clock is wrong.
 #[derive(Clone, Default)]
-pub(crate) struct TestSurroundings(pub(crate) Arc<Mutex<(Duration, u128)>>);
+pub(crate) struct TestSurroundings(pub(crate) Arc<Mutex<(Duration, u128, i64)>>);
 
 impl TestSurroundings {
+    pub(crate) fn set_wrong_by(&self, seconds: i64) {
+        self.0.lock().2 = seconds;
+    }
+
     pub(crate) fn pass(&self, time: Duration) {
         self.0.lock().0 += time;
     }
@@ -93,7 +97,8 @@ impl Surroundings for TestSurroundings {
     }
 
     fn wall_micros(&self) -> u64 {
-        WALL_START + self.elapsed().as_micros() as u64
+        let (elapsed, _, error) = *self.0.lock();
+        (WALL_START + elapsed.as_micros() as u64).saturating_add_signed(error * 1_000_000)
     }
 
     fn sleep(&self, how_long: Duration) {

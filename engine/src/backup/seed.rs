@@ -18,7 +18,7 @@ use super::error::RestoreError;
 use super::input::{Input, Piece};
 use super::manifest::{BackupKind, Manifest};
 use super::restore::plan;
-use super::{Backup, Backups, RestoreOptions};
+use super::{Backup, Backups};
 use crate::ids::{ClusterId, DatabaseId, PageNumber, TxnId};
 use crate::page::PAGE_BYTES;
 use crate::seed::{SeedChunk, SeedManifest, SeedResume};
@@ -42,7 +42,7 @@ impl Backups {
         on_piece: OnPiece<'_>,
     ) -> Result<(), RestoreError> {
         let catalog = self.list()?;
-        let members = plan::members(&catalog, &RestoreOptions::default())?;
+        let members = plan::members(&catalog, None, None)?;
         let full = &members[0].manifest;
         if full.database_id() != database_id || full.cluster_id() != cluster_id {
             return Err(RestoreError::Foreign {

@@ -8,7 +8,7 @@
 //!     28     4  page count: the length of the data file in pages
 //!     32     8  txn id: the last transaction of this state
 //!     40     8  timeline
-//!     48     8  wall time of the last batch, in microseconds since 1970; never goes back
+//!     48     8  wall time of the last batch, in microseconds since 1970
 //!     56    16  database id
 //!     72    32  the tree of trees, a plain one: see [`crate::btree::TreeState`]
 //!    104        zeros up to the end of the page

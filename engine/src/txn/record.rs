@@ -63,7 +63,7 @@ pub struct RecordHeader {
     pub last_txn: TxnId,
     /// The timeline on which it was made.
     pub timeline: Timeline,
-    /// Microseconds since 1970; never goes back.
+    /// Microseconds since 1970. Goes back only if a clock is set back by over 2 s.
     pub wall_time_micros: u64,
     /// The digest of the state after it.
     pub digest: Digest,

@@ -77,10 +77,14 @@ impl Places {
 /// A diff that saves less than this is not worth its bookkeeping: the page goes whole.
 const WORTH_A_DIFF_BYTES: usize = PAGE_BYTES - 512;
 
+/// How far the clocks of two leaders may differ without the time of records going back.
+const SKEW_MICROS: u64 = 2_000_000;
+
 impl Batch {
     /// Ends the batch. `None` if it changed nothing. Its versions are staged from here on: the next batch sees them.
     ///
-    /// `wall_time_micros` is microseconds since 1970; the record's never goes back behind its predecessor's.
+    /// `wall_time_micros` is microseconds since 1970; if it is up to two seconds before the previous record's, the record
+    /// keeps that one's time. A larger step back is a clock that was set, and the record follows it.
     ///
     /// # Panics
     /// When a transaction is open.
@@ -108,7 +112,11 @@ impl Batch {
         self.superblock.txn_id = self.last_txn;
         self.superblock.page_count = self.pages.page_count;
         self.superblock.trees = self.trees.root;
-        self.superblock.wall_time_micros = self.superblock.wall_time_micros.max(wall_time_micros);
+        if !(wall_time_micros..=wall_time_micros.saturating_add(SKEW_MICROS))
+            .contains(&self.superblock.wall_time_micros)
+        {
+            self.superblock.wall_time_micros = wall_time_micros;
+        }
         let page = crate::btree::PageStore::page_mut(&mut self.pages, PageNumber(0))?;
         self.superblock.encode(page);
         Ok(())

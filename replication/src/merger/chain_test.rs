@@ -237,7 +237,7 @@ async fn at_most_so_many_batches_are_in_flight_and_the_rest_merges() {
 }
 
 #[tokio::test]
-async fn wall_time_never_goes_back() {
+async fn a_small_step_of_the_clock_does_not_set_the_time_of_records_back() {
     let times = parking_lot::Mutex::new(vec![50, 10, 100].into_iter());
     let clock = super::WallClock(Arc::new(move || times.lock().next().unwrap_or(0)));
     let mut rig = Rig::with(MergerOptions { clock, ..options() });

@@ -61,6 +61,9 @@ pub struct MergerOptions {
     pub settle_pause: Duration,
     /// Where the wall time of records comes from.
     pub clock: WallClock,
+    /// Replaces the monotonic clock.
+    #[cfg(test)]
+    pub(crate) uptime: Option<WallClock>,
     /// What sessions may be at most.
     pub sessions: SessionLimits,
     /// How often a leader looks whether sessions have expired.
@@ -83,6 +86,8 @@ impl Default for MergerOptions {
             default_timeout: Duration::from_secs(10),
             settle_pause: Duration::from_millis(10),
             clock: WallClock::system(),
+            #[cfg(test)]
+            uptime: None,
             sessions: SessionLimits::default(),
             expiry_interval: Duration::from_secs(1),
             #[cfg(feature = "mutants")]

@@ -72,7 +72,7 @@ fn clock() -> (Arc<AtomicU64>, WallClock) {
 async fn a_session_that_nobody_uses_expires_by_a_write_of_the_leader() {
     let (seconds, clock) = clock();
     let expiry_interval = Duration::from_millis(1);
-    let rig = Rig::with(MergerOptions { clock, expiry_interval, ..options() }).await;
+    let rig = Rig::with(MergerOptions { uptime: Some(clock), expiry_interval, ..options() }).await;
     let (used, unused) = (rig.open(60_000).await.unwrap(), rig.open(60_000).await.unwrap());
     let rig = Rig { session: used, ..rig };
     rig.run(rig.count(1)).await.unwrap();
@@ -105,8 +105,13 @@ async fn a_session_that_nobody_uses_expires_by_a_write_of_the_leader() {
 async fn a_session_of_before_a_restore_is_removed_and_takes_nobodys_room() {
     let (_, clock) = clock();
     let sessions = SessionLimits { sessions: 2, ..SessionLimits::default() };
-    let rig =
-        Rig::with(MergerOptions { clock, expiry_interval: Duration::from_millis(1), sessions, ..options() }).await;
+    let rig = Rig::with(MergerOptions {
+        uptime: Some(clock),
+        expiry_interval: Duration::from_millis(1),
+        sessions,
+        ..options()
+    })
+    .await;
     let foreign = SessionId::new(Timeline(0x7777), 5);
     let record = SessionRecord { ttl_millis: 3_600_000, opened_micros: 0 };
     let (key, value) = (foreign.key().to_vec().into(), record.encode().to_vec().into());
@@ -125,7 +130,7 @@ async fn a_session_of_before_a_restore_is_removed_and_takes_nobodys_room() {
 async fn answers_of_sessions_that_are_gone_take_no_room_and_those_of_others_stay() {
     let (seconds, clock) = clock();
     let expiry_interval = Duration::from_millis(1);
-    let rig = Rig::with(MergerOptions { clock, expiry_interval, ..options() }).await;
+    let rig = Rig::with(MergerOptions { uptime: Some(clock), expiry_interval, ..options() }).await;
     let remembered = || rig.merger.stats().remembered;
     assert!(!rig.run(rig.gated(1)).await.unwrap().guards_held);
     rig.run(txn(vec![put("t", "gate", "1")])).await.unwrap();
@@ -153,4 +158,19 @@ async fn answers_of_sessions_that_are_gone_take_no_room_and_those_of_others_stay
     is(&error, Outcome::Unknown, reason::LEADER_LOST);
     rig.consensus.pump(until(|| remembered() == 0)).await;
     is(&rig.run(rig.count(2)).await.unwrap_err(), Outcome::Unknown, reason::NO_SUCH_SESSION);
+}
+
+#[tokio::test]
+async fn a_wrong_wall_clock_neither_ends_a_session_nor_keeps_one() {
+    let ((wall, wall_clock), (seconds, uptime)) = (clock(), clock());
+    let expiry_interval = Duration::from_millis(1);
+    let rig = Rig::with(MergerOptions { clock: wall_clock, uptime: Some(uptime), expiry_interval, ..options() }).await;
+    for (round, shown) in [(1, 40_000_000), (2, 1_000)] {
+        rig.open(60_000).await.unwrap();
+        wall.store(shown, Ordering::SeqCst);
+        seconds.fetch_add(61, Ordering::SeqCst);
+        rig.consensus.pump(until(|| rig.merger.stats().expired_sessions == round)).await;
+        rig.run(rig.count(round)).await.expect("the session of an hour lives");
+        assert_eq!(rig.consensus.engine.applied().wall_time_micros, shown * 1_000_000);
+    }
 }

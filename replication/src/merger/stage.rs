@@ -170,7 +170,7 @@ impl Worker {
     }
 
     fn expire_sessions(&mut self, batch: &mut Batch) {
-        let now = self.now_micros();
+        let now = self.uptime_micros();
         let shortage = self.shortage.as_ref();
         let may = |batch: &Batch| shortage.is_none_or(|shortage| shortage.check(batch).is_ok());
         match self.sessions.expire(batch, now, may) {
@@ -197,8 +197,8 @@ impl Worker {
             return Some(waiting);
         }
         if let Some(operation) = sessions::session_operation(&waiting.request) {
-            let now = self.now_micros();
-            let done = self.sessions.run(batch, operation, now);
+            let now = self.uptime_micros();
+            let done = self.sessions.run(batch, operation, now, self.options.clock.micros());
             return self.session_ran(batch, done, waiting, answers);
         }
         let permit = match waiting.request.session {
@@ -302,7 +302,7 @@ impl Worker {
     }
 
     fn judge(&mut self, batch: &Batch, request: &TxnRequest, session: TxnSession) -> Result<Verdict, TableError> {
-        let now = self.now_micros();
+        let now = self.uptime_micros();
         self.sessions.judge(batch, request, session, now)
     }
 
@@ -368,7 +368,7 @@ impl Worker {
 
     /// Ends the batch and proposes its record, if it has one.
     pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: Answers) {
-        let now = self.now_micros();
+        let now = self.options.clock.micros();
         self.sessions.staged(TxnId(batch.builds_on().0 + batch.txns()));
         let staged = match batch.seal(now) {
             Err(BatchError::TooLarge { .. }) if answers.ran.len() > 1 => {

@@ -49,7 +49,7 @@ pub(super) struct Worker {
     pub(super) queue: VecDeque<Waiting>,
     pub(super) chain: Chain,
     pub(super) confirm: Confirm,
-    pub(super) last_wall_time_micros: u64,
+    started: std::time::Instant,
     pub(super) sessions: Sessions,
     /// When to look for expired sessions.
     expiry: Option<Pin<Box<Sleep>>>,
@@ -96,7 +96,7 @@ impl Worker {
             queue: VecDeque::new(),
             chain: Chain::default(),
             confirm: Confirm::default(),
-            last_wall_time_micros: 0,
+            started: std::time::Instant::now(),
             sessions,
             expiry: None,
             expiry_due: false,
@@ -221,15 +221,18 @@ impl Worker {
         // One that cannot be read stays: the error is told where it matters.
         self.sessions.sweep(|id| applied.get(layout::TREE, &id.key()).map_or(true, |found| found.is_some()));
         drop(applied);
-        let now = self.now_micros();
+        let now = self.uptime_micros();
         self.expiry_due = self.sessions.may_expire(now);
         true
     }
 
-    /// The wall time, which never goes back.
-    pub(super) fn now_micros(&mut self) -> u64 {
-        self.last_wall_time_micros = self.options.clock.micros().max(self.last_wall_time_micros);
-        self.last_wall_time_micros
+    /// Microseconds since the merger started. Sessions live by this time, which setting the clock does not move.
+    pub(super) fn uptime_micros(&self) -> u64 {
+        #[cfg(test)]
+        if let Some(uptime) = &self.options.uptime {
+            return uptime.micros();
+        }
+        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     fn poll_leadership(&mut self, cx: &mut Context<'_>) -> bool {
@@ -289,8 +292,6 @@ impl Worker {
 
     /// Stages from here on, from the applied state.
     fn begin_chain(&mut self) {
-        let applied = self.engine.applied().wall_time_micros;
-        self.last_wall_time_micros = self.last_wall_time_micros.max(applied);
         self.chain.begin();
         self.mode = Mode::Staging;
     }

@@ -124,9 +124,10 @@ impl Sessions {
         batch: &mut Batch,
         operation: &SessionKind,
         now_micros: u64,
+        wall_micros: u64,
     ) -> Result<Done, TableError> {
         match operation {
-            SessionKind::Open(open) => self.open(batch, open.ttl_ms, now_micros),
+            SessionKind::Open(open) => self.open(batch, open.ttl_ms, now_micros, wall_micros),
             SessionKind::Close(close) => {
                 let id = SessionId(close.session_id);
                 let closed = self.table.find(batch, id)?;
@@ -141,7 +142,13 @@ impl Sessions {
         }
     }
 
-    fn open(&mut self, batch: &mut Batch, ttl_millis: u64, now_micros: u64) -> Result<Done, TableError> {
+    fn open(
+        &mut self,
+        batch: &mut Batch,
+        ttl_millis: u64,
+        now_micros: u64,
+        wall_micros: u64,
+    ) -> Result<Done, TableError> {
         let limits = self.table.limits;
         let ttl = if ttl_millis == 0 { limits.default_ttl } else { Duration::from_millis(ttl_millis) };
         if !(limits.least_ttl..=limits.most_ttl).contains(&ttl) {
@@ -162,7 +169,7 @@ impl Sessions {
             return Ok(Done::Same(Err(TxnError::invalid(reason::TOO_MANY_SESSIONS, text))));
         }
         let ttl_millis = u64::try_from(ttl.as_millis()).expect("checked against a bound");
-        let record = SessionRecord { ttl_millis, opened_micros: now_micros };
+        let record = SessionRecord { ttl_millis, opened_micros: wall_micros };
         let id = in_txn(batch, |batch| {
             batch.create_tree(TREE)?;
             let count = 1 + opened(batch)?;

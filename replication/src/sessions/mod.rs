@@ -80,8 +80,8 @@
 //!
 //! # Expiry
 //!
-//! A session that is not used for as long as it lives is removed by a transaction of the leader's merger, by the wall
-//! time of records, which never goes back. No other node's clock matters. Use is not written: it is remembered for the term,
+//! A session that is not used for as long as it lives is removed by a transaction of the leader's merger, by its
+//! monotonic clock (`now_micros` here). No wall clock matters. Use is not written: it is remembered for the term,
 //! and at the beginning of a term each session is as good as just used. So no session goes early because of a failover, and
 //! one that nobody uses stays longer by the time that the last term had lasted.
 //!

@@ -8,6 +8,7 @@
 //! | `runs` | one run at a time on a node, and what is known of it |
 //! | `work` | what a run does |
 //! | `schedule` | backups that nobody asks for: which node makes them |
+//! | `hold` | the journal that the next backup needs |
 //! | `describe` | what the engine says of backups, as messages |
 //! | `error` | why a node did not do what it was asked |
 //!
@@ -15,6 +16,7 @@
 
 pub mod describe;
 pub mod error;
+pub(crate) mod hold;
 pub mod object;
 pub mod place;
 pub mod runs;

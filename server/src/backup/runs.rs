@@ -6,7 +6,7 @@
 //! [`Runs::last`], until the next one has ended or the node has.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, RunKind};
 use parking_lot::{Condvar, Mutex};
@@ -147,7 +147,7 @@ impl Drop for Run {
 
 /// The time now, since 1970.
 fn seconds() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    crate::clock::now_micros() / 1_000_000
 }
 
 #[cfg(test)]

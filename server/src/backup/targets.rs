@@ -1,11 +1,13 @@
 //! The places that a node may write backups to.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use calamus_engine::backup::{BackupOptions, Backups};
 
 use super::error::RunError;
 use super::place::PlaceUrl;
+use crate::clock::BackupClock;
 use crate::settings::BackupSettings;
 
 /// Places by name, as the node's configuration says.
@@ -41,6 +43,6 @@ impl Targets {
         let store = self.place(name)?.open().map_err(RunError::Place)?;
         let mut options = BackupOptions::default();
         options.bytes_per_second = bytes_per_second;
-        Ok(Backups::new(store, options))
+        Ok(Backups::with(store, Arc::new(BackupClock::default()), options))
     }
 }

@@ -121,9 +121,12 @@ fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
 fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
     let identity = &report.identity;
     let at = report.restored.log_id().map_or_else(|| "-".to_owned(), |at| at.to_string());
+    let uncertain =
+        |txn| format!("note: a clock was set back after txn {txn}; times near it are uncertain, --to-txn is exact\n");
+    let notes: String = report.clock_set_back_after.iter().map(uncertain).collect();
     format!(
         "restored {} backups: txn {} at {at}, of {}, digest {:032x}\nnode {}, cluster {}, timeline {} (forked from {})\n\
-         start it: calamus serve --dir {}\n",
+         {notes}start it: calamus serve --dir {}\n",
         report.backups.len(),
         report.restored.txn_id,
         moment(report.restored.wall_time_micros),
@@ -143,6 +146,7 @@ fn json(args: &RestoreArgs, report: &RestoreReport) -> String {
         "raft_id": format!("{:016x}", identity.raft_id.0), "timeline": report.timeline.0,
         "forked_from": report.forked_from.0, "backups": report.backups.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "txn_id": restored.txn_id, "time": moment(restored.wall_time_micros), "digest": format!("{:032x}", restored.digest),
+        "clock_set_back_after": report.clock_set_back_after.iter().map(|txn| txn.0).collect::<Vec<_>>(),
         "log_id": restored.log_id().map(|at| json!({ "term": at.term.0, "index": at.index.0 })),
     }))
 }

@@ -5,7 +5,7 @@
 //! nobody has to find and stop one that somebody else forgot, and what an interrupted one has written is not lost
 //! (`calamus_engine::backup`). Looking at a target is blocking work as well.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use calamus_engine::Engine;
 use calamus_proto::v1::backup_event::Event;
@@ -27,6 +27,7 @@ use crate::backup::place::PlaceUrl;
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::backup::work::work;
+use crate::clock;
 use crate::status::of_run_error;
 
 /// Events that may wait for a client.
@@ -142,10 +143,9 @@ fn look(targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
     let mut target = BackupTarget { name: name.to_owned(), url: place.to_string(), ..BackupTarget::default() };
     match targets.open(name, None).and_then(|backups| Ok(backups.list()?)) {
         Ok(catalog) => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             target.newest = describe::newest(&catalog);
-            let age = |as_of| now.saturating_sub(Duration::from_micros(as_of)).as_secs();
-            target.age_seconds = target.newest.as_ref().map(|newest| age(newest.as_of_micros));
+            let age = |as_of| clock::age(as_of, clock::now_micros()).map(|age| age.as_secs());
+            target.age_seconds = target.newest.as_ref().and_then(|newest| age(newest.as_of_micros));
             target.problems = catalog.problems.len() as u64;
         }
         Err(error) => target.error = error.to_string(),

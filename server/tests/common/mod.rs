@@ -182,11 +182,16 @@ impl Node {
 
     /// Starts a node that may not become ready; it listens.
     pub fn spawn(dir: &Path, more: &[&str]) -> Node {
+        Node::spawn_with(dir, more, &[])
+    }
+
+    /// The same, with more in its environment.
+    pub fn spawn_with(dir: &Path, more: &[&str], environment: &[(&str, String)]) -> Node {
         let dir_text = dir.to_str().expect("temporary paths are UTF-8");
         let mut arguments = vec!["serve", "--dir", dir_text];
         arguments.extend(more);
         let log = dir.with_extension("log");
-        let mut process = Process::start(&arguments, &log);
+        let mut process = Process::start_with(&arguments, &log, environment);
         let address = process.line("its address", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
         Node { process, address }
     }

@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use super::RestoreOptions;
 use super::place::Place;
-use super::{RestoreOptions, RestorePoint};
 use crate::backup::catalog::Backup;
 use crate::backup::error::{ChainError, RestoreError};
 use crate::backup::input::{Input, Piece};
@@ -15,7 +15,7 @@ use crate::backup::store::BackupStore;
 use crate::backup::track::Track;
 use crate::engine::Paths;
 use crate::env::{OpenMode, WriteBehind};
-use crate::ids::PageNumber;
+use crate::ids::{PageNumber, TxnId};
 use crate::journal::frame::Frame;
 use crate::page::PAGE_BYTES;
 use crate::page::superblock::Superblock;
@@ -29,10 +29,11 @@ pub(super) struct Built {
     pub(super) state: AppliedState,
 }
 
-/// Builds the state at the point in the new generation.
+/// Builds the state after transaction `until`, or at the end, in the new generation.
 pub(super) fn build(
     store: &Arc<dyn BackupStore>,
     members: &[&Backup],
+    until: Option<TxnId>,
     options: &RestoreOptions,
     place: &Place,
     meter: &mut Meter<'_>,
@@ -47,6 +48,7 @@ pub(super) fn build(
         pages: NewPages::new(WriteBehind::new(file), full.page_count),
         replay: BlindReplay::new(&data),
         track: Track::new(start, full.timeline()),
+        until,
         options,
     };
     for backup in members {
@@ -74,6 +76,7 @@ struct Building<'b> {
     pages: NewPages<WriteBehind>,
     replay: BlindReplay<'b>,
     track: Track,
+    until: Option<TxnId>,
     options: &'b RestoreOptions,
 }
 
@@ -131,12 +134,7 @@ impl Building<'_> {
         let taken = self.track.take(frame);
         let taken = taken.map_err(|what| ChainError::damaged(manifest_name(&manifest.backup_id()), what))?;
         let Some(record) = taken else { return Ok(false) };
-        let behind = match self.options.point {
-            RestorePoint::End => false,
-            RestorePoint::Txn(txn_id) => record.header.last_txn > txn_id,
-            RestorePoint::Time(micros) => record.header.wall_time_micros > micros,
-        };
-        if behind {
+        if self.until.is_some_and(|until| record.header.last_txn > until) {
             // Over the pages of a full backup, all of its frames are needed.
             assert_eq!(manifest.kind, BackupKind::Incremental, "the plan has a full backup that ends by the point");
             self.track.state = before;

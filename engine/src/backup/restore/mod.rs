@@ -32,6 +32,7 @@
 mod build;
 mod fork;
 mod lineage;
+mod moment;
 mod place;
 pub(super) mod plan;
 mod survivor;
@@ -124,6 +125,9 @@ pub struct RestoreReport {
     pub timeline: Timeline,
     /// The state of the new database: the restored one, and the first record of its timeline.
     pub applied: AppliedState,
+    /// For [`RestorePoint::Time`]: transactions after which the search saw the time go back. A clock was wrong before or after
+    /// each of them, so moments near them are uncertain.
+    pub clock_set_back_after: Vec<TxnId>,
 }
 
 impl Backups {
@@ -142,11 +146,20 @@ impl Backups {
         on_progress: OnProgress<'_>,
     ) -> Result<RestoreReport, RestoreError> {
         let catalog = self.list()?;
-        let members = plan::members(&catalog, options)?;
+        let upto = options.upto.as_ref();
+        let mut meter = Meter::new(&*self.surroundings, None, 0, on_progress);
+        let (until, clock_set_back_after) = match options.point {
+            RestorePoint::End => (None, Vec::new()),
+            RestorePoint::Txn(txn_id) => (Some(txn_id), Vec::new()),
+            RestorePoint::Time(micros) => {
+                let (txn_id, set_back) = self.txn_at(&catalog, upto, micros, &mut meter)?;
+                (Some(txn_id), set_back)
+            }
+        };
+        let members = plan::members(&catalog, upto, until)?;
         let place = place::Place::take(disk, directory, options.replace)?;
-        let stored = members.iter().map(|backup| backup.manifest.stored_bytes).sum();
-        let mut meter = Meter::new(&*self.surroundings, None, stored, on_progress);
-        let built = build::build(&self.store, &members, options, &place, &mut meter)?;
+        meter.more(members.iter().map(|backup| backup.manifest.stored_bytes).sum());
+        let built = build::build(&self.store, &members, until, options, &place, &mut meter)?;
         let draw = || self.surroundings.draw();
         let identity = NodeIdentity {
             cluster_id: ClusterId(draw()),
@@ -177,6 +190,7 @@ impl Backups {
             forked_from,
             timeline,
             applied: forked.meta.checkpoint,
+            clock_set_back_after,
         })
     }
 }

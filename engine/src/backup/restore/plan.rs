@@ -1,41 +1,45 @@
 //! Which backups a restore reads.
 
-use super::{RestoreOptions, RestorePoint};
-use crate::backup::catalog::{Backup, Catalog, Chain};
+use crate::backup::BackupId;
+use crate::backup::catalog::{Backup, BackupProblem, Catalog};
 use crate::backup::error::{ChainError, RestoreError};
 use crate::backup::manifest::Manifest;
+use crate::ids::TxnId;
 
-/// The full backup and the increments that are read, in order.
+/// The full backup and the increments that lead to transaction `until`, or to the end, in order.
 ///
 /// What cannot be relied on and is not older than the full backup may have been an increment of it: then the restore is refused,
-/// so that it never ends earlier than it was told to. Whoever names the backup to end with has decided that himself.
+/// so that it never ends earlier than it was told to. A caller that names the last backup, `upto`, has made that decision.
 pub(in crate::backup) fn members<'c>(
     catalog: &'c Catalog,
-    options: &RestoreOptions,
+    upto: Option<&BackupId>,
+    until: Option<TxnId>,
 ) -> Result<Vec<&'c Backup>, RestoreError> {
-    let (chain, length) = match &options.upto {
-        Some(id) => named(catalog, id)?,
-        None => {
-            let chain = newest_with(catalog, options.point)?;
-            (chain, chain.backups.len())
+    let chains = chains(catalog, upto)?;
+    let begun = || chains.iter().filter(|chain| until.is_none_or(|txn| chain[0].manifest.end.txn_id <= txn.0));
+    let holding = begun().rfind(|chain| until.is_none_or(|txn| holds(chain, txn.0)));
+    let chain = *holding.or_else(|| begun().next_back()).unwrap_or(&chains[0]);
+    check_since(catalog, upto, &chain[0].manifest)?;
+    let Some(txn) = until else { return Ok(chain.iter().collect()) };
+    if holding.is_none() {
+        let there = spans(&chains, |first, last| format!("txn {} to {}", first.end.txn_id, last.end.txn_id));
+        return Err(RestoreError::Point(format!("no backup has txn {txn}; the backups have {there}")));
+    }
+    let last = chain.partition_point(|backup| backup.manifest.end.txn_id < txn.0);
+    Ok(chain[..=last].iter().collect())
+}
+
+/// The chains that a restore may use, oldest first; at least one.
+pub(super) fn chains<'c>(catalog: &'c Catalog, upto: Option<&BackupId>) -> Result<Vec<&'c [Backup]>, RestoreError> {
+    let Some(id) = upto else {
+        if catalog.chains.is_empty() {
+            return Err(catalog.problems.first().map_or(RestoreError::NoBackup, refused));
         }
+        return Ok(catalog.chains.iter().map(|chain| &chain.backups[..]).collect());
     };
-    let mut members: Vec<&Backup> = chain.backups[..length].iter().collect();
-    has_point(members[0], members[length - 1], options.point)?;
-    // Those behind the point are not read.
-    let needed = members.iter().position(|backup| reaches(&backup.manifest, options.point));
-    members.truncate(needed.map_or(length, |last| last + 1));
-    Ok(members)
-}
-
-fn refused(problem: &crate::backup::catalog::BackupProblem) -> RestoreError {
-    ChainError::damaged(&problem.object, &problem.what).into()
-}
-
-fn named<'c>(catalog: &'c Catalog, id: &crate::backup::BackupId) -> Result<(&'c Chain, usize), RestoreError> {
     for chain in &catalog.chains {
         if let Some(place) = chain.backups.iter().position(|backup| backup.manifest.id == id.as_str()) {
-            return Ok((chain, place + 1));
+            return Ok(vec![&chain.backups[..=place]]);
         }
     }
     match catalog.problems.iter().find(|problem| problem.id == *id) {
@@ -44,62 +48,37 @@ fn named<'c>(catalog: &'c Catalog, id: &crate::backup::BackupId) -> Result<(&'c 
     }
 }
 
-/// The newest chain whose full backup ends at the point or before.
-fn newest_with(catalog: &Catalog, point: RestorePoint) -> Result<&Chain, RestoreError> {
-    let Some(oldest) = catalog.chains.first() else {
-        return Err(catalog.problems.first().map_or(RestoreError::NoBackup, refused));
-    };
-    let chain = catalog.chains.iter().rev().find(|chain| begins_by(chain.full(), point)).unwrap_or(oldest);
-    let full = chain.full().backup_id();
-    match catalog.problems.iter().find(|problem| problem.id >= full) {
-        Some(problem) => Err(refused(problem)),
-        None => Ok(chain),
-    }
+/// Refuses if a backup from `full` on cannot be relied on, unless the caller has named the last one.
+pub(super) fn check_since(catalog: &Catalog, upto: Option<&BackupId>, full: &Manifest) -> Result<(), RestoreError> {
+    let full = full.backup_id();
+    let problem = catalog.problems.iter().find(|problem| upto.is_none() && problem.id >= full);
+    problem.map_or(Ok(()), |problem| Err(refused(problem)))
 }
 
-/// Whether the end of this backup is at the point or before.
-fn begins_by(manifest: &Manifest, point: RestorePoint) -> bool {
-    match point {
-        RestorePoint::End => true,
-        RestorePoint::Txn(txn_id) => manifest.end.txn_id <= txn_id.0,
-        RestorePoint::Time(micros) => manifest.end.wall_time_micros <= micros,
-    }
+fn refused(problem: &BackupProblem) -> RestoreError {
+    ChainError::damaged(&problem.object, &problem.what).into()
 }
 
-/// Whether nothing behind this backup can belong to the point.
-fn reaches(manifest: &Manifest, point: RestorePoint) -> bool {
-    match point {
-        RestorePoint::End => false,
-        RestorePoint::Txn(txn_id) => manifest.end.txn_id >= txn_id.0,
-        // Another record of the same moment may follow.
-        RestorePoint::Time(micros) => manifest.end.wall_time_micros > micros,
-    }
+fn holds(chain: &[Backup], txn_id: u64) -> bool {
+    (chain[0].manifest.end.txn_id..=chain[chain.len() - 1].manifest.end.txn_id).contains(&txn_id)
 }
 
-fn has_point(full: &Backup, last: &Backup, point: RestorePoint) -> Result<(), RestoreError> {
-    let (begin, end) = (&full.manifest.end, &last.manifest.end);
-    let id = &full.manifest.id;
-    let what = match point {
-        RestorePoint::End => return Ok(()),
-        RestorePoint::Txn(txn_id) if txn_id.0 < begin.txn_id => {
-            format!(
-                "the chain of backup {id} begins with txn {}, behind txn {txn_id}; ask for that, or more",
-                begin.txn_id
-            )
+/// The stretches of history that the chains cover without a gap, each by its first and last backup.
+pub(super) fn stretches<'c>(chains: &[&'c [Backup]]) -> Vec<(&'c Manifest, &'c Manifest)> {
+    let mut found: Vec<(&Manifest, &Manifest)> = Vec::new();
+    for chain in chains {
+        let (first, last) = (&chain[0].manifest, &chain[chain.len() - 1].manifest);
+        match found.last_mut().filter(|(_, end)| first.end.txn_id <= end.end.txn_id) {
+            Some((_, end)) if end.end.txn_id <= last.end.txn_id => *end = last,
+            // A node that lagged made this chain.
+            Some(_) => {}
+            None => found.push((first, last)),
         }
-        RestorePoint::Txn(txn_id) if txn_id.0 > end.txn_id => format!(
-            "the chain of backup {id} ends with txn {}, before txn {txn_id}; ask for that or less, or for the end",
-            end.txn_id
-        ),
-        RestorePoint::Time(micros) if micros < begin.wall_time_micros => format!(
-            "the chain of backup {id} begins with a transaction of {} us since 1970, behind {micros}; ask for that, or more",
-            begin.wall_time_micros
-        ),
-        RestorePoint::Time(micros) if micros > last.manifest.as_of_micros.max(end.wall_time_micros) => format!(
-            "the chain of backup {id} is as of {} us since 1970, before {micros}; ask for that or less, or for the end",
-            last.manifest.as_of_micros
-        ),
-        RestorePoint::Txn(_) | RestorePoint::Time(_) => return Ok(()),
-    };
-    Err(RestoreError::Point(what))
+    }
+    found
+}
+
+/// The [`stretches`] in words.
+pub(super) fn spans(chains: &[&[Backup]], words: impl Fn(&Manifest, &Manifest) -> String) -> String {
+    stretches(chains).into_iter().map(|(first, last)| words(first, last)).collect::<Vec<_>>().join(", and ")
 }

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use calamus_proto::v1::RunKind;
+use tokio::time::Instant;
 
 use super::record::Record;
 use super::{LEADER_PATIENCE, LEASE, RETRY};
+use crate::backup::error::RunError;
+use crate::clock;
 use crate::settings::ScheduleSettings;
 
 /// What a node knows of itself, and for how long it has seen what.
@@ -20,18 +23,39 @@ pub(super) struct Standing {
     pub(super) due_for: Duration,
 }
 
+/// When this process last began a full backup that succeeded, began one of any kind, and failed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OwnTurns {
+    full: Option<Instant>,
+    success: Option<Instant>,
+    failed: Option<Instant>,
+}
+
+impl OwnTurns {
+    pub(super) fn note(&mut self, kind: RunKind, began: Instant, made: &Result<(), RunError>) {
+        match made {
+            Ok(()) if kind == RunKind::Full => (self.full, self.success) = (Some(began), Some(began)),
+            Ok(()) => self.success = Some(began),
+            Err(RunError::Busy { .. } | RunError::Ending) => {}
+            Err(_) => self.failed = Some(Instant::now()),
+        }
+    }
+}
+
 /// Which backup is due at this moment, in microseconds since 1970. A full one goes first: it is one of the other kind, too.
-pub(super) fn kind_due(schedule: ScheduleSettings, record: &Record, now_micros: u64) -> Option<RunKind> {
-    let passed = |since: Option<u64>, every: Duration| {
-        since.is_none_or(|since| Duration::from_micros(now_micros.saturating_sub(since)) >= every)
+pub(super) fn kind_due(schedule: ScheduleSettings, record: &Record, now_micros: u64, own: OwnTurns) -> Option<RunKind> {
+    let passed = |agreed: Option<u64>, own: Option<Instant>, every: Duration| {
+        let ages = [agreed.and_then(|since| clock::age(since, now_micros)), own.map(|since| since.elapsed())];
+        ages.into_iter().flatten().all(|age| age >= every)
     };
-    if !passed(Some(record.failed_micros).filter(|at| *at > 0), RETRY) {
+    if record.failed_micros > 0 && !passed(Some(record.failed_micros), own.failed, RETRY) {
         return None;
     }
-    if schedule.full_every.is_some_and(|every| passed(record.full_micros, every)) {
+    if schedule.full_every.is_some_and(|every| passed(record.full_micros, own.full, every)) {
         return Some(RunKind::Full);
     }
-    schedule.incremental_every.is_some_and(|every| passed(record.success_micros, every)).then_some(RunKind::Incremental)
+    let due = schedule.incremental_every.is_some_and(|every| passed(record.success_micros, own.success, every));
+    due.then_some(RunKind::Incremental)
 }
 
 /// Whether a backup that is due is this node's to make.
@@ -71,13 +95,13 @@ mod tests {
             (both, after(100, 100), 100, None),
             (both, after(100, 100), 101, Some(RunKind::Incremental)),
             (both, after(100, 109), 110, Some(RunKind::Full)),
-            (both, after(100, 100), 90, None), // A clock that goes back.
+            (both, after(100, 100), 90, Some(RunKind::Full)), // Dated by a clock that was ahead.
             (schedule(None, Some(1)), Record::default(), 0, Some(RunKind::Incremental)),
             (schedule(Some(10), None), after(100, 100), 109, None),
             (schedule(Some(10), None), after(100, 100), 110, Some(RunKind::Full)),
         ];
         for (schedule, record, hour, due) in cases {
-            assert_eq!(kind_due(schedule, &record, hour * HOUR), due, "{record:?} at {hour}");
+            assert_eq!(kind_due(schedule, &record, hour * HOUR, OwnTurns::default()), due, "{record:?} at {hour}");
         }
     }
 
@@ -85,8 +109,22 @@ mod tests {
     fn what_failed_is_tried_again_after_a_while() {
         let failed = Record { failed_micros: 100 * HOUR, ..Record::default() };
         let retry = u64::try_from(RETRY.as_micros()).unwrap();
-        assert_eq!(kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry - 1), None);
-        assert_eq!(kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry), Some(RunKind::Full));
+        assert_eq!(kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry - 1, OwnTurns::default()), None);
+        assert_eq!(
+            kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry, OwnTurns::default()),
+            Some(RunKind::Full)
+        );
+    }
+
+    #[test]
+    fn nodes_whose_clocks_disagree_make_one_backup_a_period_each() {
+        let of_the_other =
+            Record { full_micros: Some(100 * HOUR), success_micros: Some(100 * HOUR), ..Record::default() };
+        let mut own = OwnTurns::default();
+        own.note(RunKind::Full, Instant::now(), &Ok(()));
+        for hour in [1, 9_000] {
+            assert_eq!(kind_due(schedule(Some(10), Some(1)), &of_the_other, hour * HOUR, own), None);
+        }
     }
 
     #[test]

@@ -17,6 +17,10 @@
 //! stopped, without a common clock. (A request to the place that is under way at that moment may still arrive; a backup that was
 //! changed by somebody else is noticed, `calamus_engine::backup`.)
 //!
+//! A backup that is dated in the future was made by a wrong clock, or is read by one: its age is unknown, so the next is due.
+//! Two nodes whose clocks disagree would then take turns without a pause. So each also counts from its own last turn, by its
+//! monotonic clock, and makes at most one backup a period.
+//!
 //! A backup that fails is tried again after [`RETRY`], by whoever is first. A run that an operator has asked a node for is not
 //! disturbed: that node does not claim meanwhile. Records carry the cluster's id: what a restored database remembers of the
 //! old cluster's backups counts for nothing.
@@ -39,11 +43,12 @@ use calamus_replication::{Leadership, Node};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use self::due::{Standing, is_ours, kind_due};
-use self::record::{Known, now_micros};
+use self::due::{OwnTurns, Standing, is_ours, kind_due};
+use self::record::Known;
 use self::turn::Turn;
 use super::runs::Runs;
 use super::targets::Targets;
+use crate::clock::now_micros;
 use crate::settings::{BackupSettings, ScheduleSettings};
 
 /// How often a node looks.
@@ -69,6 +74,7 @@ struct Seen {
     since: Instant,
     /// Since when a backup is due that nobody makes.
     due_since: Option<Instant>,
+    own: OwnTurns,
 }
 
 /// Makes backups by schedule for as long as the node runs.
@@ -93,9 +99,12 @@ pub async fn keep(node: &Node, settings: &BackupSettings, targets: &Targets, run
             if runs.now().is_some() {
                 continue;
             }
+            let began = Instant::now();
             let Some(turn) = Turn::claim(node, target, kind, schedule.bytes_per_second, known).await else { continue };
             info!(target, kind = kind.as_str_name(), "a scheduled backup begins");
-            match turn.take(node, targets, runs).await {
+            let made = turn.take(node, targets, runs).await;
+            seen.entry(*target).and_modify(|seen| seen.own.note(kind, began, &made));
+            match made {
                 Ok(()) => info!(target, "the scheduled backup has ended"),
                 Err(error) => warn!(target, why = %error, "the scheduled backup has failed"),
             }
@@ -111,11 +120,12 @@ fn look(
     seen: std::collections::btree_map::Entry<'_, &String, Seen>,
 ) -> Option<calamus_proto::v1::RunKind> {
     let now = Instant::now();
-    let seen = seen.or_insert_with(|| Seen { version: known.version, since: now, due_since: None });
+    let seen =
+        seen.or_insert_with(|| Seen { version: known.version, since: now, due_since: None, own: OwnTurns::default() });
     if seen.version != known.version {
-        *seen = Seen { version: known.version, since: now, due_since: None };
+        *seen = Seen { version: known.version, since: now, due_since: None, own: seen.own };
     }
-    let due = kind_due(schedule, &known.record, now_micros())?;
+    let due = kind_due(schedule, &known.record, now_micros(), seen.own)?;
     let due_for = now - *seen.due_since.get_or_insert(now);
     let standing = Standing {
         raft_id: node.engine().identity().raft_id.0,

@@ -7,8 +7,6 @@
 //! It is changed only by transactions that hold if it is still the version that was read, so nobody overwrites what he has not
 //! seen. A node of an earlier version ignores what it does not know; a later one has defaults for what is missing.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
@@ -16,6 +14,8 @@ use calamus_proto::v1::{Consistency, Guard, Operation, Put, ScheduledBackup, Txn
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use serde::{Deserialize, Serialize};
+
+use crate::clock;
 
 /// The tree.
 const TREE: &str = "$backup";
@@ -120,22 +120,16 @@ pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
 
 fn told(target: String, record: Record) -> ScheduledBackup {
     let seconds = |micros: u64| micros / 1_000_000;
-    let age = |since: u64| seconds(now_micros().saturating_sub(since));
+    let age = |since: u64| clock::age(since, clock::now_micros()).map(|age| age.as_secs());
     ScheduledBackup {
         target,
         running_on: record.running.map(|running| running.name).unwrap_or_default(),
         last_success_at: record.success_micros.map(seconds),
-        age_seconds: record.success_micros.map(age),
+        age_seconds: record.success_micros.and_then(age),
         last_full_at: record.full_micros.map(seconds),
         made_by: record.made_by,
         error: record.error,
     }
-}
-
-/// Now, by this node's wall clock, in microseconds since 1970.
-pub(super) fn now_micros() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

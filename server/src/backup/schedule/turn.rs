@@ -9,12 +9,13 @@ use calamus_replication::Node;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::record::{Known, Record, Running, now_micros};
+use super::record::{Known, Record, Running};
 use super::{GIVE_UP, RENEW};
 use crate::backup::error::RunError;
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::backup::work::work;
+use crate::clock::now_micros;
 
 /// How long the note of a result is tried: after that others find the claim abandoned, and the backup in its place.
 const NOTE_LIMIT: Duration = Duration::from_secs(20);

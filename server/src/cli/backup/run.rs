@@ -185,7 +185,9 @@ fn status_text(found: &BackupStatusResponse) -> String {
             newest.map_or_else(|| "-".to_owned(), |newest| newest.id.clone()),
             newest.map_or_else(|| "-".to_owned(), |newest| words::kind(newest).to_owned()),
             newest.map_or_else(|| "-".to_owned(), |newest| newest.end_txn.to_string()),
-            target.age_seconds.map_or_else(|| "-".to_owned(), |age| format!("{age} s")),
+            target
+                .age_seconds
+                .map_or_else(|| newest.map_or("-", |_| "dated in the future").to_owned(), |age| format!("{age} s")),
             target.problems.to_string(),
         ]);
     }

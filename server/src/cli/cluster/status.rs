@@ -10,7 +10,7 @@ use super::{STATUS_LIMIT, nobody_there, rows};
 use crate::cli::common::print;
 use crate::cli::table::role_word;
 use crate::cli::{ClientArgs, Exit, Failure};
-use crate::peer;
+use crate::{clock, peer};
 
 /// After how long the next endpoint is asked as well, if the ones before it have not answered.
 const STAGGER: Duration = Duration::from_millis(100);
@@ -99,16 +99,31 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
             text += &format!("{}: {damage}\n", node.name);
         }
     }
+    text += &clock_lines(&members);
     for backup in &found.backups {
         text += &backup_line(backup);
     }
     print(&text, Exit::Done)
 }
 
+/// A line for each node whose clock differs from the majority's, or from this machine's where there is no majority.
+fn clock_lines(members: &[NodeStatus]) -> String {
+    let clocks: Vec<u64> = members.iter().filter_map(|node| node.clock_micros).collect();
+    let right = clock::majority(&clocks, clocks.len()).unwrap_or_else(clock::now_micros);
+    let line = |node: &NodeStatus| {
+        let error = clock::error_in_words(node.clock_micros?, right)?;
+        Some(format!("{}: its clock is {error}; check its time service\n", node.name))
+    };
+    members.iter().filter_map(line).collect()
+}
+
 /// Scheduled backups of one target, in a line.
 fn backup_line(backup: &ScheduledBackup) -> String {
     let mut line = match backup.age_seconds {
         Some(age) => format!("backups to {}: the newest {age} s ago, by {}", backup.target, backup.made_by),
+        None if backup.last_success_at.is_some() => {
+            format!("backups to {}: the newest is dated in the future, by {}", backup.target, backup.made_by)
+        }
         None => format!("backups to {}: none yet", backup.target),
     };
     if !backup.running_on.is_empty() {
@@ -156,6 +171,7 @@ fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
     all["lag"] = json!(lag(node, members));
     all["aim"] = json!(aim_word(node.aim()));
     all["working"] = json!(node.working);
+    all["clock_micros"] = json!(node.clock_micros);
     all
 }
 

@@ -1,0 +1,159 @@
+//! Points in time and retention: across full backups, and after a clock was wrong.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::id::rfc3339;
+use super::rig_test::{Life, MapStore, TestSurroundings, go_on, new_engine, node, restore_options, small};
+use super::{BackupError, Backups, Keep, RestoreError, RestoreOptions, RestorePoint, RestoreReport, Surroundings};
+use crate::engine::Pin;
+use crate::env::{Disk, SimDisk};
+use crate::ids::{LogIndex, TxnId};
+
+const DAY: Duration = Duration::from_secs(86_400);
+const YEAR_SECONDS: i64 = 365 * 86_400;
+
+struct Rig {
+    time: TestSurroundings,
+    life: Life,
+    backups: Backups,
+    journal: Option<Pin>,
+}
+
+impl Rig {
+    /// A database with a first full backup, whose journal is kept.
+    fn new() -> Self {
+        let time = TestSurroundings::default();
+        let life = Life::new(new_engine(&(Arc::new(SimDisk::new(1)) as Arc<dyn Disk>), 9), 5);
+        let backups = Backups::with(Arc::new(MapStore::default()), Arc::new(time.clone()), small());
+        let journal = Some(life.engine.pin("test", LogIndex(0), u64::MAX).unwrap());
+        let mut rig = Self { time, life, backups, journal };
+        rig.write();
+        rig.full();
+        rig
+    }
+
+    /// Commits something. Returns a moment at which it is the last transaction, and its id.
+    fn write(&mut self) -> (u64, TxnId) {
+        self.life.change(1, &self.time);
+        self.time.pass(Duration::from_secs(1));
+        (self.time.wall_micros() - 500_000, self.life.now().txn_id)
+    }
+
+    fn full(&self) {
+        self.backups.full(&self.life.engine, &mut go_on).unwrap();
+    }
+
+    fn restore(&self, point: RestorePoint) -> Result<RestoreReport, RestoreError> {
+        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(2));
+        self.backups.restore(
+            &disk,
+            Path::new("/new"),
+            node(),
+            &RestoreOptions { point, ..restore_options() },
+            &mut go_on,
+        )
+    }
+
+    fn assert_restores(&self, moments: &[(u64, TxnId)], case: &str) {
+        for (micros, txn) in moments {
+            for point in [RestorePoint::Time(*micros), RestorePoint::Txn(*txn)] {
+                let report = self.restore(point).unwrap_or_else(|error| panic!("{case}, {point:?}: {error}"));
+                assert_eq!(report.restored.txn_id, txn.0, "{case}, {point:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn moments_before_and_during_a_full_backup_are_restored_wherever_it_was_interrupted() {
+    for pieces in 0.. {
+        let mut rig = Rig::new();
+        let mut moments = vec![rig.write(), rig.write()];
+        let (backups, engine, mut seen) = (rig.backups.clone(), rig.life.engine.clone(), 0);
+        let made = backups.full(&engine, &mut |_| {
+            if seen == 0 {
+                moments.push(rig.write());
+            }
+            seen += 1;
+            if seen > pieces { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        moments.push(rig.write());
+        let again = backups.full(&engine, &mut go_on).unwrap();
+        assert_eq!(again.resumed, matches!(made, Err(BackupError::Stopped)));
+        rig.assert_restores(&moments, &format!("stopped after {pieces} pieces"));
+        assert!(backups.verify(&mut go_on).unwrap().is_sound());
+        if made.is_ok() {
+            break;
+        }
+    }
+}
+
+#[test]
+fn moments_before_and_after_a_wrong_clock_are_restored() {
+    for error in [60, -60, YEAR_SECONDS, -YEAR_SECONDS] {
+        for backup_meanwhile in [false, true] {
+            let mut rig = Rig::new();
+            let mut moments = vec![rig.write()];
+            rig.write();
+            rig.time.set_wrong_by(error);
+            rig.write();
+            if backup_meanwhile {
+                rig.full();
+            }
+            rig.write();
+            rig.time.set_wrong_by(0);
+            moments.extend([rig.write(), rig.write()]);
+            rig.full();
+            moments.push(rig.write());
+            rig.backups.incremental(&rig.life.engine, &mut go_on).unwrap();
+            let case = format!("wrong by {error} s, a backup meanwhile: {backup_meanwhile}");
+            rig.assert_restores(&moments, &case);
+            assert_eq!(rig.restore(RestorePoint::Time(moments[1].0)).unwrap().clock_set_back_after.len(), 1, "{case}");
+            // The jump passes over these, and the backups do not have them.
+            for outside in [moments[0].0 - 30_000_000, rig.time.wall_micros() + 5_000_000] {
+                assert!(matches!(rig.restore(RestorePoint::Time(outside)), Err(RestoreError::Point(_))), "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_moment_in_a_gap_is_refused_with_the_moments_that_there_are() {
+    let mut rig = Rig::new();
+    rig.journal = None;
+    let (lost, txn) = rig.write();
+    let needed = rig.life.engine.applied().log_id;
+    while rig.life.engine.log_state().last_purged < needed || rig.life.engine.pin("test", LogIndex(1), 0).is_ok() {
+        rig.write();
+    }
+    rig.full();
+    let said = rig.restore(RestorePoint::Time(lost)).unwrap_err().to_string();
+    for chain in rig.backups.list().unwrap().chains {
+        let (from, to) = (chain.full().end.wall_time_micros, chain.full().as_of_micros);
+        assert!(said.contains(&format!("{} to {}", rfc3339(from), rfc3339(to))), "{said}");
+        let txn = TxnId(chain.full().end.txn_id);
+        rig.assert_restores(&[(from, txn), (to, txn)], "as it was said");
+    }
+    assert!(said.contains("2026-09-21T"), "{said}");
+    assert!(matches!(rig.restore(RestorePoint::Txn(txn)), Err(RestoreError::Point(_))));
+}
+
+#[test]
+fn retention_goes_by_the_right_time() {
+    for error in [YEAR_SECONDS, -YEAR_SECONDS] {
+        let mut rig = Rig::new();
+        for error in [error, 0] {
+            rig.time.pass(DAY);
+            rig.time.set_wrong_by(error);
+            rig.write();
+            rig.full();
+        }
+        let kept = || rig.backups.expire(Keep { chains: None, age: Some(7 * DAY) }, true).unwrap().kept.len();
+        assert_eq!(kept(), 3, "wrong by {error} s");
+        rig.time.pass(8 * DAY);
+        assert_eq!(kept(), 1, "wrong by {error} s");
+    }
+}
