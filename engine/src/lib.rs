@@ -145,6 +145,7 @@ pub mod error;
 pub mod feed;
 pub mod ids;
 pub mod journal;
+mod map_fault;
 pub mod offline;
 pub mod page;
 mod patience;

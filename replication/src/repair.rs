@@ -8,8 +8,8 @@
 //!
 //! Meanwhile nothing wrong is served: a read of a damaged page fails. What the consensus itself needs waits for the
 //! repair, for [`PATIENCE`]: an entry that changes a damaged page, and a damaged frame that a follower is to be sent.
-//! When it is over the node stops its part in the consensus, as after any damage that it cannot go on with, and says
-//! what to do: to remove its directory and join again, which fills it anew.
+//! When it is over the node stops its part in the consensus, and the server has it filled anew. It stops after [`STALLED`]
+//! already if apply stands still and every other member answers that it does not have the page: they only move further on.
 //!
 //! Nobody repairs a state of which only the sum is wrong, or a block of the journal that is no frame: the log says what
 //! to do about those.
@@ -33,6 +33,8 @@ use crate::network::peers::{Lane, Peers};
 
 /// How long the consensus waits for the repair of what it needs.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// How long apply may stand still while no member has a damaged page.
+const STALLED: Duration = Duration::from_secs(2);
 /// Between two looks at the engine's damage; when nobody could help, longer and longer.
 const LOOK: Duration = Duration::from_millis(100);
 const LONGEST: Duration = Duration::from_secs(10);
@@ -42,17 +44,19 @@ const ASK: Duration = Duration::from_secs(5);
 /// Runs until the core stops.
 pub(crate) async fn run(engine: Engine, core: Core, peers: Arc<Peers>) {
     let (mut wait, mut round) = (LOOK, 0_usize);
+    // The applied entry, and since when a page has been unobtainable at it.
+    let mut stalled: Option<(Option<LogId>, Instant)> = None;
     loop {
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = core.stopped() => return,
         }
         if engine.damage_counts().open == 0 {
-            wait = LOOK;
+            (wait, stalled) = (LOOK, None);
             continue;
         }
         round = round.wrapping_add(1);
-        let mut repaired = false;
+        let (mut repaired, mut gone) = (false, None);
         for damage in engine.damaged() {
             let mut members: Vec<RaftId> = core
                 .membership()
@@ -65,13 +69,42 @@ pub(crate) async fn run(engine: Engine, core: Core, peers: Arc<Peers>) {
             members.rotate_left(first);
             let asked = Asked { engine: &engine, peers: &peers, members, round };
             repaired |= match damage.part {
-                DamagedPart::Page(number) => asked.page(number).await,
+                DamagedPart::Page(number) => {
+                    let fetched = asked.page(number).await;
+                    // Only two others or more are a quorum that can fill this node anew.
+                    if fetched == Fetched::Gone && asked.members.len() >= 2 {
+                        gone = Some(number);
+                    }
+                    fetched == Fetched::Repaired
+                }
                 DamagedPart::Frame(log_id) => asked.frame(log_id).await,
                 _ => false,
             };
         }
         wait = if repaired { LOOK } else { (wait * 2).min(LONGEST) };
+        let applied = engine.applied().log_id;
+        let is_stuck = !repaired && applied < engine.log_state().last && !core.leads_a_quorum();
+        match (gone.filter(|_| is_stuck), stalled) {
+            (None, _) => stalled = None,
+            (Some(number), Some((at, since))) if at == applied => {
+                if since.elapsed() >= STALLED {
+                    let why = format!("page {number} is damaged, and no other node has that version of it any more");
+                    return core.shutdown(&why).await;
+                }
+            }
+            (Some(_), _) => (wait, stalled) = (LOOK, Some((applied, Instant::now()))),
+        }
     }
+}
+
+/// What came of asking all members for a page.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fetched {
+    Repaired,
+    /// A member did not answer, or what was offered cannot be judged yet.
+    NotYet,
+    /// All answered, and none has the version that is needed.
+    Gone,
 }
 
 /// Those who may have it.
@@ -83,12 +116,14 @@ struct Asked<'a> {
 }
 
 impl Asked<'_> {
-    async fn page(&self, number: PageNumber) -> bool {
+    async fn page(&self, number: PageNumber) -> Fetched {
+        let mut otherwise = Fetched::Gone;
         for member in &self.members {
             let mut copies = match self.copies(*member, number).await {
                 Ok(copies) => copies,
                 Err(error) => {
                     tracing::warn!(member = %member.0, page = %number, error = error.message(), "has no copy of a page for us");
+                    otherwise = Fetched::NotYet;
                     continue;
                 }
             };
@@ -101,15 +136,15 @@ impl Asked<'_> {
                 match offered {
                     Ok(Ok(())) => {
                         tracing::warn!(page = %number, from = %member.0, "a damaged page is repaired");
-                        return true;
+                        return Fetched::Repaired;
                     }
-                    Ok(Err(RepairError::NotDamaged(_))) => return true,
+                    Ok(Err(RepairError::NotDamaged(_))) => return Fetched::Repaired,
                     Ok(Err(RepairError::NotKnownYet(_))) => {
-                        self.engine.hurry_scrub();
-                        return false;
+                        self.scrub().await;
+                        return Fetched::NotYet;
                     }
                     // The others are offered next; then it is seen.
-                    Ok(Err(RepairError::Kept(_))) => return false,
+                    Ok(Err(RepairError::Kept(_))) => return Fetched::NotYet,
                     Ok(Err(error)) => {
                         tracing::info!(page = %number, from = %member.0, %error, "not the page that is needed")
                     }
@@ -117,7 +152,18 @@ impl Asked<'_> {
                 }
             }
         }
-        false
+        otherwise
+    }
+
+    /// Has all pages read at full speed, also where the background scrub is off: the digest then tells which page is right.
+    async fn scrub(&self) {
+        if self.engine.scrub_status().expected_pass.is_some() {
+            return self.engine.hurry_scrub();
+        }
+        let engine = self.engine.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.scrub_now()).await {
+            tracing::warn!(%error, "a scrub could not go on");
+        }
     }
 
     async fn copies(&self, member: RaftId, number: PageNumber) -> Result<Vec<Bytes>, Status> {

@@ -125,11 +125,7 @@ impl StateMachine {
         self.applied.send_replace(self.engine.applied().log_id);
     }
 
-    async fn apply_frame(&self, frame: &Frame) -> Result<Outcome, io::Error> {
-        self.outcome(frame, long_work::apply(&self.engine, frame).await)
-    }
-
-    /// As [`Self::apply_frame`], but where a page that the frame changes is damaged it waits for the repair.
+    /// Applies a frame. Where a page that it changes is damaged, it waits for the repair.
     async fn apply_repaired(&self, frame: &Frame) -> Result<Outcome, io::Error> {
         let damage = |error: &ApplyError| match error {
             ApplyError::Storage(error) => Some(error.clone()),
@@ -158,12 +154,13 @@ impl StateMachine {
             if next > target.index {
                 return Ok(());
             }
-            let frames = self.engine.read_frames(next, target.index.next(), READ_BYTES).map_err(storage_error)?;
+            let read = || self.engine.read_frames(next, target.index.next(), READ_BYTES);
+            let frames = when_repaired(read, |error| Some(error.clone())).await.map_err(storage_error)?;
             if frames.is_empty() {
                 return Err(self.fail(format!("the journal has no entry {next}, which is committed")));
             }
             for frame in &frames {
-                self.apply_frame(frame).await?;
+                self.apply_repaired(frame).await?;
                 tokio::task::consume_budget().await;
             }
         }

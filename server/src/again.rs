@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | the consensus has stopped | a try every few seconds: the database is there, files can be opened, written and synced |
 //! | that works | the process starts again: after a pause, which doubles with each time in a row, up to a minute |
+//! | it stopped on damage that was not repaired | the new process first asks the others to fill it anew: see `startup::refill` |
 //! | such a start fails | the same again, after such a pause; the tenth time in a row the process ends with its error, exit code 1 |
 //! | the node then works for ten minutes | the next time is a first one |
 
@@ -30,6 +31,8 @@ use crate::output;
 
 /// How many times in a row this process has started again by itself, and how many of the last of these starts failed.
 const VARIABLE: &str = "CALAMUS_STARTED_AGAIN";
+/// The damage that stopped the consensus before this start.
+const DAMAGE_VARIABLE: &str = "CALAMUS_STOPPED_BY_DAMAGE";
 /// The file that is written to see whether the disk works.
 const TRY_FILE: &str = "try.new";
 /// Its length. More than the disk can have left by chance, and no more than a start writes.
@@ -72,6 +75,28 @@ pub fn is_so() -> bool {
     Before::of_this_process().times > 0
 }
 
+/// The damage that a start would only meet again, if that is `why` the consensus stopped.
+#[must_use]
+pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
+    if names_damage(why) {
+        return Some(why.to_owned());
+    }
+    // The second stop in a row with open damage: the disk may be refusing the write that would repair it.
+    let damage = engine.damaged().into_iter().next().filter(|_| is_so() && began.elapsed() <= CALM)?;
+    Some(format!("{} is damaged: {}", damage.part, damage.what))
+}
+
+/// The consensus hands errors on as text only.
+fn names_damage(why: &str) -> bool {
+    why.contains(" is damaged")
+}
+
+/// What [`lasting_damage`] found before this process started again.
+#[must_use]
+pub fn damage_before() -> Option<String> {
+    std::env::var(DAMAGE_VARIABLE).ok().filter(|damage| is_so() && !damage.is_empty())
+}
+
 /// Gives this process the name of its program, which one that was started through `/proc` lacks. On the main thread.
 pub fn keep_name() {
     let _ = std::fs::write("/proc/self/comm", "calamus");
@@ -98,8 +123,8 @@ fn pause(times: u32) -> Duration {
 }
 
 /// Starts this process again as soon as the directory of the node can be worked with. `began` is when this process was started.
-/// Returns only when that cannot be done.
-pub async fn when_possible(disk: &Arc<dyn Disk>, directory: &Path, began: Instant) -> Failure {
+/// `damage` is handed on to the new one. Returns only when that cannot be done.
+pub async fn when_possible(disk: &Arc<dyn Disk>, directory: &Path, began: Instant, damage: Option<&str>) -> Failure {
     let times = if began.elapsed() > CALM { 0 } else { Before::of_this_process().times };
     let mut next = pause(times);
     let mut said = String::new();
@@ -109,7 +134,7 @@ pub async fn when_possible(disk: &Arc<dyn Disk>, directory: &Path, began: Instan
         // A disk that hangs is waited for.
         let tried = tokio::task::spawn_blocking(move || try_directory(&*disk, &directory)).await;
         match tried {
-            Ok(Ok(())) => return start(Before { times: times + 1, failed: 0 }),
+            Ok(Ok(())) => return start(Before { times: times + 1, failed: 0 }, damage),
             Ok(Err(error)) => {
                 let why = error.to_string();
                 if why != said {
@@ -134,7 +159,7 @@ pub fn pause_after_failure() -> Option<Duration> {
 #[must_use]
 pub fn once_more() -> Failure {
     let before = Before::of_this_process();
-    start(Before { times: before.times + 1, failed: before.failed + 1 })
+    start(Before { times: before.times + 1, failed: before.failed + 1 }, None)
 }
 
 /// Looks for the database, opens files, and writes and syncs one. What only this process is short of is no error: a start is
@@ -166,7 +191,7 @@ fn try_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> 
 }
 
 /// Replaces this process by a new one of the same program and with the same arguments. Returns only when that fails.
-fn start(before: Before) -> Failure {
+fn start(before: Before, damage: Option<&str>) -> Failure {
     info!(times = before.times, "this node starts again by itself");
     output::finish();
     let mut arguments = std::env::args_os();
@@ -174,6 +199,7 @@ fn start(before: Before) -> Failure {
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
+    command.env(DAMAGE_VARIABLE, damage.unwrap_or_default());
     let error = command.args(arguments).env(VARIABLE, format!("{} {}", before.times, before.failed)).exec();
     Failure::new("this node could not start again by itself", error, "start it again")
 }
@@ -213,6 +239,20 @@ mod tests {
     fn what_is_known_of_earlier_starts_is_handed_on() {
         assert_eq!(Before::parse("12 3"), Some(Before { times: 12, failed: 3 }));
         assert_eq!(Before::parse("yes"), None);
+    }
+
+    #[test]
+    fn the_errors_of_damage_are_recognised_by_their_text() {
+        use calamus_engine::{ApplyError, LogId, PageNumber};
+        let (page, log_id) = (PageNumber(3), LogId::new(1, 2));
+        let errors: [ApplyError; 4] = [
+            StorageError::corrupted("data", 0, "").into(),
+            StorageError::DamagedPage { file: "data".into(), offset: 0, page, what: String::new() }.into(),
+            StorageError::DamagedFrame { file: "1.seg".into(), offset: 0, log_id, what: String::new() }.into(),
+            ApplyError::PageDiffers { log_id, page, expected: 1, found: 2 },
+        ];
+        assert!(errors.iter().all(|error| names_damage(&error.to_string())));
+        assert!(!names_damage(&StorageError::io("data", 0, "sync", &Errno::IO.into()).to_string()));
     }
 
     #[test]

@@ -283,7 +283,8 @@ impl Member<'_> {
             "the consensus has stopped; this node answers local reads only, and starts again as soon as it can"
         );
         self.health.set(false).await;
-        Err(again::when_possible(self.disk, self.dir, self.began).await)
+        let damage = again::lasting_damage(self.node.engine(), &why, self.began);
+        Err(again::when_possible(self.disk, self.dir, self.began, damage.as_deref()).await)
     }
 }
 

@@ -2,6 +2,7 @@
 //! gone.
 
 mod common;
+mod disks;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::store::{BackupStore, ObjectInfo, ObjectWriter, StoreError};
-use crate::env::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteBehind, create_dir_durable};
+use crate::env::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
 use crate::error::StorageError;
 
 const PARTIAL: &str = "partial";
@@ -67,7 +67,7 @@ impl DirectoryStore {
     }
 
     fn list_in(&self, path: &Path, within: &str, found: &mut Vec<ObjectInfo>) -> Result<(), StoreError> {
-        for entry in self.names(path)?.unwrap_or_default() {
+        for entry in self.names(path)?.into_iter().flatten().filter(|entry| !belongs_to_file_system(entry)) {
             let (place, name) = (path.join(&entry), format!("{within}{entry}"));
             if self.names(&place)?.is_some() {
                 self.list_in(&place, &format!("{name}/"), found)?;

@@ -204,8 +204,7 @@ impl Engine {
         until_exclusive: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        let read = self.core.store().journal.read(from, until_exclusive, max_bytes);
-        read.inspect_err(|error| self.core.note_damage(error))
+        self.core.store().read_frames(from, until_exclusive, max_bytes)
     }
 }
 

@@ -54,7 +54,7 @@ pub use error::OpenError;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
 pub use open::RecoveryReport;
-pub(crate) use open::{Paths, open_store, read_meta, remove_other_generations, take_lock};
+pub(crate) use open::{Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock};
 pub use options::{EngineOptions, Faults};
 #[cfg(test)]
 pub(crate) use pieces::Speed;

@@ -203,6 +203,9 @@ impl Engine {
             [&meta, &vote_file].into_iter().filter_map(|file| file.mended().cloned()).collect();
         let counters = Arc::new(Counters::default());
         let opened = open_store(&disk, directory, &value, &options, counters.clone(), lock.clone())?;
+        if matches!(opened.decision, Decision::Clean { .. }) {
+            opened.store.data.expect_pages(opened.store.readers.newest().superblock.page_count)?;
+        }
         // Only now: as long as it is not known that this generation can be opened, another may be all there is.
         remove_other_generations(&*disk, directory, value.generation)?;
         let reserve = Arc::new(Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?);
@@ -261,6 +264,12 @@ impl Engine {
 /// Takes a directory for this process.
 pub(crate) fn take_lock(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
     let lock = disk.lock(&Paths::lock(directory))?.ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
+    Ok(Arc::from(lock))
+}
+
+/// Keeps nodes out of a directory that this process only reads. The directory may be read-only.
+pub(crate) fn take_read_lock(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
+    let lock = disk.lock_to_read(&Paths::lock(directory))?.ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
     Ok(Arc::from(lock))
 }
 

@@ -187,8 +187,9 @@ impl JournalTail {
         }
         let frames = match journal.read(next, end.next(), READ_BYTES) {
             Ok(frames) => frames,
-            // A purge came in between.
             Err(error) => {
+                self.core.store().note_damage(&error);
+                // A purge may have come in between.
                 let oldest = journal.first_kept().next_index();
                 return Err(if next < oldest { TailError::Purged { next, oldest } } else { error.into() });
             }

@@ -7,6 +7,37 @@ use std::path::Path;
 
 use rustix::io::retry_on_intr;
 
+/// What file systems, file servers and desktops put on a volume by themselves.
+const VOLUME_NAMES: [&str; 20] = [
+    "lost+found",
+    "aquota.user",
+    "aquota.group",
+    "quota.user",
+    "quota.group",
+    ".zfs",
+    ".snap",
+    ".snapshot",
+    ".snapshots",
+    "#snapshot",
+    "#recycle",
+    "@eaDir",
+    ".trashcan",
+    "System Volume Information",
+    "$RECYCLE.BIN",
+    ".DS_Store",
+    ".fseventsd",
+    ".Spotlight-V100",
+    ".Trash",
+    ".Trashes",
+];
+
+/// Whether a new disk may hold this name, as ext4 holds `lost+found`. A directory with only such names is empty. They are
+/// never opened or removed: often only root may.
+#[must_use]
+pub fn belongs_to_file_system(name: &str) -> bool {
+    VOLUME_NAMES.contains(&name) || name.strip_prefix(".Trash-").is_some_and(|user| user.parse::<u32>().is_ok())
+}
+
 /// What is not as on ext4 and XFS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Limit {

@@ -46,6 +46,9 @@ pub trait DiskInFront: Send + Sync + 'static {
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>> {
         self.behind().lock(path)
     }
+    fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>> {
+        self.behind().lock_to_read(path)
+    }
     fn free_bytes(&self, path: &Path) -> Result<u64> {
         self.behind().free_bytes(path)
     }
@@ -113,6 +116,9 @@ impl<D: DiskInFront> Disk for D {
     }
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>> {
         DiskInFront::lock(self, path)
+    }
+    fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>> {
+        DiskInFront::lock_to_read(self, path)
     }
     fn free_bytes(&self, path: &Path) -> Result<u64> {
         DiskInFront::free_bytes(self, path)

@@ -24,7 +24,7 @@ mod disks_test;
 #[cfg(test)]
 mod past_cache_test;
 
-use std::io::IoSlice;
+use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ use crate::error::StorageError;
 pub use crate::raw::FileMap;
 pub(crate) use behind::WriteBehind;
 pub use counting::{Count, CountingDisk, DiskCounts, FileClass};
-pub use file_system::file_system_limits;
+pub use file_system::{belongs_to_file_system, file_system_limits};
 pub use in_front::{DiskInFront, FileInFront};
 pub use losing::LosingDisk;
 pub use real::RealDisk;
@@ -78,6 +78,10 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_dir(&self, path: &Path) -> Result<(), StorageError>;
     /// Takes the exclusive lock of a directory, or `None` if another process has it. Dropping the guard frees it.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError>;
+    /// As [`Self::lock`], for a process that only reads: it also works where nothing can be written.
+    fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+        self.lock(path)
+    }
     /// Free bytes on the file system that holds `path`.
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError>;
 }
@@ -184,10 +188,11 @@ pub fn join(directory: &Path, parts: &[&str]) -> PathBuf {
 /// Makes a directory and its missing parents, all of them durable when this returns. So is the one that the first of
 /// them is made in, or the directory itself if it is there: a process that was killed may have made it a moment ago.
 pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
-    let mut unsynced = Vec::new();
+    let (mut unsynced, mut existing) = (Vec::new(), None);
     for ancestor in path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
         unsynced.push(ancestor);
         if disk.exists(ancestor)? {
+            existing = Some(ancestor);
             break;
         }
     }
@@ -196,7 +201,14 @@ pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
         disk.create_dir_all(directory)?;
         let Some(parent) = directory.parent() else { continue };
         // A relative path of one part stands in the current directory.
-        disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })?;
+        match disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
+            // A mount point in a directory that is closed to this user, or on a read-only image: somebody else made it.
+            Err(StorageError::Io {
+                kind: ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput,
+                ..
+            }) if existing == Some(*directory) => {}
+            synced => synced?,
+        }
     }
     Ok(())
 }

@@ -64,6 +64,18 @@ struct DirectoryLock {
     _file: File,
 }
 
+fn lock_file(path: &Path) -> PathBuf {
+    if path.is_dir() { path.join("lock") } else { path.to_path_buf() }
+}
+
+fn flock(file: File, path: &Path, how: FlockOperation) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+    match rustix::fs::flock(&file, how) {
+        Ok(()) => Ok(Some(Box::new(DirectoryLock { _file: file }))),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(error) => Err(StorageError::io(path, 0, "lock", &error.into())),
+    }
+}
+
 impl Disk for RealDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
         Ok(Arc::new(Self::open_file(path, mode)?))
@@ -110,7 +122,7 @@ impl Disk for RealDisk {
 
     /// For a directory the lock is the file `lock` in it; for any other path it is that file. It is made if missing.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
-        let path = if path.is_dir() { path.join("lock") } else { path.to_path_buf() };
+        let path = lock_file(path);
         let file = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -118,10 +130,23 @@ impl Disk for RealDisk {
             .write(true)
             .open(&path)
             .map_err(|error| StorageError::io(&path, 0, "lock", &error))?;
-        match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Some(Box::new(DirectoryLock { _file: file }))),
-            Err(Errno::WOULDBLOCK) => Ok(None),
-            Err(error) => Err(StorageError::io(path, 0, "lock", &error.into())),
+        flock(file, &path, FlockOperation::NonBlockingLockExclusive)
+    }
+
+    /// Where the file cannot be written or made, a shared lock keeps nodes out as well. If it is missing, no node runs there.
+    fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+        use io::ErrorKind::{NotFound, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+        match self.lock(path) {
+            Err(StorageError::Io {
+                kind: ReadOnlyFilesystem | PermissionDenied | StorageFull | QuotaExceeded, ..
+            }) => {}
+            locked => return locked,
+        }
+        let path = lock_file(path);
+        match File::open(&path) {
+            Ok(file) => flock(file, &path, FlockOperation::NonBlockingLockShared),
+            Err(error) if error.kind() == NotFound => Ok(Some(Box::new(()))),
+            Err(error) => Err(StorageError::io(path, 0, "lock", &error)),
         }
     }
 
@@ -297,7 +322,7 @@ impl DiskFile for RealFile {
     /// Where the process may not have so many addresses (some kernels have 39 bits of them, and `ulimit -v` limits them),
     /// the map is a power of two smaller; where the file system has no maps, there is none.
     fn map(&self, length: u64) -> Result<Option<FileMap>, StorageError> {
-        map_what_can_be_had(length, |length| FileMap::new(&self.file, length))
+        map_what_can_be_had(length, |length| FileMap::new(&self.file, &self.path, length))
             .map_err(|error| self.failed(0, "map", &error))
     }
 }

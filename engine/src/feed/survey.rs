@@ -49,7 +49,7 @@ fn read(store: &Store, from: LogIndex, until: LogIndex) -> Result<Vec<RecordHead
     let mut headers = Vec::new();
     let mut next = from;
     while next < until {
-        let frames = store.journal.read(next, until, READ_BYTES)?;
+        let frames = store.read_frames(next, until, READ_BYTES)?;
         assert!(!frames.is_empty(), "frames before an applied one stay, or are purged");
         for frame in frames {
             next = frame.log_id().index.next();

@@ -2,7 +2,7 @@
 //!
 //! The lock is not held while the disk is read. Meanwhile the segment may be purged or cut and its file recycled; the
 //! bytes then do not match, and the look-up is made again. Bytes that do not match although the frame still stands
-//! there are damage.
+//! there are damage, and so are bytes that the disk cannot read.
 
 use std::sync::Arc;
 
@@ -151,7 +151,15 @@ fn read_run(run: &Run) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
     let first = run.frames.first().expect("a run has frames").1.position.0;
     let (_, last) = run.frames.last().expect("a run has frames");
     let length = last.position.0 - first + u64::from(last.bytes);
-    let buffer = read_bytes(&*run.file, run.offset, usize::try_from(length).expect("a run fits memory"))?;
+    let buffer = match read_bytes(&*run.file, run.offset, usize::try_from(length).expect("a run fits memory")) {
+        Err(error) if error.is_unreadable() => {
+            return match run.frames[..] {
+                [(id, _)] => Ok(Err((id, run.offset, error.to_string()))),
+                _ => read_singly(run, first),
+            };
+        }
+        read => read?,
+    };
     let mut frames = Vec::with_capacity(run.frames.len());
     for (id, entry) in &run.frames {
         let at = entry.position.0 - first;
@@ -160,6 +168,19 @@ fn read_run(run: &Run) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
         match decode(&bytes, *id, entry) {
             Ok(frame) => frames.push(frame),
             Err(what) => return Ok(Err((*id, run.offset + at, what))),
+        }
+    }
+    Ok(Ok(frames))
+}
+
+/// Reads a run frame by frame, to find the one that the disk cannot read. `first` is the position of its first frame.
+fn read_singly(run: &Run, first: u64) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
+    let mut frames = Vec::with_capacity(run.frames.len());
+    for &(id, entry) in &run.frames {
+        let offset = run.offset + (entry.position.0 - first);
+        match read_run(&Run { file: run.file.clone(), segment: run.segment, offset, frames: vec![(id, entry)] })? {
+            Ok(frame) => frames.extend(frame),
+            mismatch => return Ok(mismatch),
         }
     }
     Ok(Ok(frames))

@@ -9,7 +9,7 @@ use crate::ids::LogIndex;
 use crate::journal::Journal;
 use crate::journal::frame::Frame;
 use crate::journal::run::Shared;
-use crate::journal::scrub::{Piece, Rebuilt, is_ours, look, write_again, write_rebuilt};
+use crate::journal::scrub::{BadPart, Piece, Rebuilt, is_ours, look, look_around, write_again, write_rebuilt};
 
 impl Journal {
     /// Looks at durable frames from `from` on as the disk has them, of about `max_bytes` together; `None` behind the last.
@@ -18,6 +18,14 @@ impl Journal {
     /// Those of the disk.
     pub(crate) fn look_at_disk(&self, from: LogIndex, max_bytes: u64) -> Result<Option<Piece>, StorageError> {
         look(self.shared(), from, max_bytes)
+    }
+
+    /// What is bad on the disk next to a frame.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub(crate) fn look_around(&self, index: LogIndex) -> Result<Vec<BadPart>, StorageError> {
+        look_around(self.shared(), index)
     }
 
     /// Writes a frame again where it must stand, durable when this returns; `false` if it is not the one that must stand

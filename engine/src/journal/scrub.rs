@@ -12,6 +12,13 @@
 //! A frame is written again on the journal's own thread, between two groups: nobody else writes meanwhile, a block of the
 //! segment's end neither. *Crash within:* the frame was bad before, and is bad or right behind it. The frames and blocks
 //! beside it are not written, or with the bytes that they have.
+//!
+//! # Blocks that cannot be read
+//!
+//! To write a part of a disk block the kernel reads the rest of it, so on a bad sector that write fails. The block is then
+//! written whole, which lets the disk replace the sector, with zeros for the bytes that could not be read. Those bytes were
+//! lost already; now they are wrong bytes, and are repaired as such. *Crash before they are:* a start must not take the zeros
+//! for the end of the journal. So this is done only before the last durable group, whose block attests them.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -299,12 +306,55 @@ pub(super) fn write_again(shared: &Shared, frame: &Frame) -> Result<bool, Storag
     put(shared, segment, offset, &[frame.header(), frame.payload().bytes()])
 }
 
-/// Writes and syncs, as the journal's thread does: an error stops the journal.
+/// Writes and syncs, as the journal's thread does: an error stops the journal. `false` if it has to wait for a later group.
 fn put(shared: &Shared, segment: u64, offset: u64, parts: &[&[u8]]) -> Result<bool, StorageError> {
     let path = segment_path(&shared.directory, segment);
     let file = shared.patience.persist(|| shared.disk.open(&path, OpenMode::Write))?;
     let parts: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
-    shared.patience.persist(|| file.write_at(&parts, offset))?;
+    let write = || shared.patience.persist(|| file.write_at(&parts, offset));
+    if let Err(error) = write() {
+        let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
+        let mut edges = [offset, end - 1].map(|at| at - at % BLOCK_BYTES).to_vec();
+        edges.dedup();
+        edges.retain(|at| file.read_at(&mut [0], *at).is_err_and(|error| error.is_unreadable()));
+        let Some(last) = edges.last() else { return Err(error) };
+        if !has_group_from(&shared.state.lock(), shared.geometry.position(segment, *last).0 + BLOCK_BYTES) {
+            return Ok(false);
+        }
+        for at in edges {
+            shared.patience.persist(|| file.write_at(&[IoSlice::new(&[0; BLOCK_BYTES as usize])], at))?;
+        }
+        write()?;
+    }
     file.sync_data()?;
     Ok(true)
+}
+
+/// Whether a durable group begins at `position` or later. Its block is the gap between two frames.
+fn has_group_from(state: &State, position: u64) -> bool {
+    let Some(durable) = state.durable else { return false };
+    let entries = || (0..=durable.index.0).rev().map_while(|index| state.index.get(LogIndex(index)));
+    entries()
+        .zip(entries().skip(1))
+        .take_while(|(entry, _)| entry.position.0 >= position + UNIT_BYTES)
+        .any(|(entry, before)| before.position.0 + span(before.bytes as usize) < entry.position.0)
+}
+
+/// What is bad among the frames and blocks that share a disk block with a frame, and a little beyond.
+pub(super) fn look_around(shared: &Shared, index: LogIndex) -> Result<Vec<BadPart>, StorageError> {
+    let state = shared.state.lock();
+    let Some(frame) = state.index.get(index) else { return Ok(Vec::new()) };
+    let (segment, _) = state.geometry.place(frame.position);
+    let end = |entry: Entry| entry.position.0 + span(entry.bytes as usize);
+    let near = |index: u64| {
+        let entry = state.index.get(LogIndex(index))?;
+        let is_near =
+            end(entry) + 2 * BLOCK_BYTES > frame.position.0 && entry.position.0 < end(frame) + 2 * BLOCK_BYTES;
+        (is_near && state.geometry.place(entry.position).0 == segment).then_some((LogIndex(index), entry))
+    };
+    let (from, first) = (0..index.0).rev().map_while(near).last().unwrap_or((index, frame));
+    let (_, last) = (index.0..).map_while(near).last().unwrap_or((index, frame));
+    drop(state);
+    let bytes = end(last) - first.position.0 + SEGMENT_HEADER_BYTES + BLOCK_BYTES;
+    Ok(look(shared, from, bytes)?.map(|piece| piece.bad).unwrap_or_default())
 }

@@ -162,7 +162,11 @@ impl Writer {
         self.write_blocks(offset - before.len() as u64, &before, vec![&encoded], offset + UNIT_BYTES)?;
         self.tail = Some(before);
         self.attested = position;
-        self.attest_again(position)
+        match self.attest_again(position) {
+            // As if this write were lost. The scrub rebuilds the header.
+            Err(error) if error.is_unreadable() => Ok(()),
+            attested => attested,
+        }
     }
 
     /// Says in the segment's header, too, that everything up to `attested` is durable. Not synced either.

@@ -12,7 +12,7 @@ use super::finding::{Finding, FindingKind};
 use super::state::{OfflineState, Stop};
 use crate::checkpoint::NodeMeta;
 use crate::checkpoint::meta::SLOT_BYTES;
-use crate::engine::{Engine, OpenError, Paths, VOTE_SLOT_BYTES, Vote, take_lock};
+use crate::engine::{Engine, OpenError, Paths, VOTE_SLOT_BYTES, Vote, take_read_lock};
 use crate::env::Disk;
 use crate::error::StorageError;
 use crate::ids::{Generation, LogId, LogIndex, PageNumber};
@@ -81,7 +81,7 @@ pub fn check_directory(
     if !Engine::exists(&**disk, directory)? {
         return Err(OpenError::Missing(directory.to_path_buf()));
     }
-    let lock = take_lock(&**disk, directory)?;
+    let lock = take_read_lock(&**disk, directory)?;
     let mut check = Check { disk, directory, findings: Vec::new(), unlisted: 0 };
     let meta = check.meta();
     let vote = check.vote();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::alloc::{PAGES_PER_GROUP, is_set};
 use crate::btree::multi::payload::Values;
 use crate::btree::node::{Damage, Node, Payload};
-use crate::engine::{OpenError, Paths, read_meta, take_lock};
+use crate::engine::{OpenError, Paths, read_meta, take_read_lock};
 use crate::env::{Disk, OpenMode};
 use crate::ids::{PageNumber, TxnId};
 use crate::page::superblock::Superblock;
@@ -154,7 +154,7 @@ pub fn inspect_page(
     directory: &Path,
     number: PageNumber,
 ) -> Result<Option<PageReport>, OpenError> {
-    let _lock = take_lock(&**disk, directory)?;
+    let _lock = take_read_lock(&**disk, directory)?;
     let meta = read_meta(&**disk, directory)?;
     let home = Paths::generation(directory, meta.generation);
     let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Read, 1 << 40)?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::btree::{PageRef, PageSource, ReadError, TreeState};
-use crate::engine::{OpenError, Paths, read_meta, take_lock};
+use crate::engine::{OpenError, Paths, read_meta, take_read_lock};
 use crate::env::{Disk, OpenMode};
 use crate::error::StorageError;
 use crate::ids::{Digest, LogIndex, PageNumber};
@@ -48,7 +48,7 @@ impl OfflineState {
     /// # Errors
     /// [`OpenError::Locked`] while a node runs on it; damage, named.
     pub fn open(disk: &Arc<dyn Disk>, directory: &Path, upto: Option<LogIndex>) -> Result<Self, OpenError> {
-        let lock = take_lock(&**disk, directory)?;
+        let lock = take_read_lock(&**disk, directory)?;
         let meta = read_meta(&**disk, directory)?;
         let home = Paths::generation(directory, meta.generation);
         let target = meta.target.log_id;
@@ -127,6 +127,7 @@ impl OfflineState {
             };
             match advance(&mut self.applied, timeline, &frame) {
                 Ok(Some(record)) => {
+                    record.diffs.iter().for_each(|diff| self.replace_unreadable(diff.page));
                     match put_in_place(&self.data, &mut self.images, &record, frame.payload().bytes()) {
                         Ok(()) => {}
                         Err(PutError::Storage(error)) => return Err(error),
@@ -138,6 +139,17 @@ impl OfflineState {
             }
         }
         Ok(None)
+    }
+
+    /// Gives replay wrong bytes for a page that the disk cannot read: that page fails its checksum, and the others are kept.
+    fn replace_unreadable(&mut self, number: PageNumber) {
+        if !self.images.contains_key(&number)
+            && self.data.read_unverified(number).is_err_and(|error| error.is_unreadable())
+        {
+            let mut page = Page::zeroed();
+            page.bytes_mut().fill(0xFF);
+            self.images.insert(number, Image::Page(page.into()));
+        }
     }
 
     /// Where in the log this state is.
@@ -175,12 +187,7 @@ impl PageSource for OfflineState {
                 Err(StorageError::corrupted(&self.file, offset_of(number), what).into())
             }
             Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
-            None => self.data.read(number).map_err(|error| match error {
-                StorageError::Io { file, offset, operation: "read", message, .. } => {
-                    StorageError::corrupted(file, offset, format!("page {number} cannot be read: {message}")).into()
-                }
-                error => error.into(),
-            }),
+            None => Ok(self.data.read(number)?),
         }
     }
 

@@ -75,6 +75,8 @@ mod pace_test;
 mod repair_test;
 #[cfg(test)]
 mod scrub_test;
+#[cfg(test)]
+mod sector_test;
 
 pub(crate) use background::{Scrub, ScrubThread};
 pub use background::{ScrubReport, ScrubStatus};

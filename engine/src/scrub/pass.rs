@@ -100,6 +100,9 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
     for ((number, page), _) in numbers.zip(images).zip(in_file).filter(|(_, in_file)| *in_file) {
         if readable {
             store.data.compare(number, page, FoundBy::Scrub);
+            if store.data.register().has_page(number) {
+                store.data.retry_unreadable(number);
+            }
         } else {
             compare_alone(store, number);
         }
@@ -109,10 +112,10 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
 
 /// A page by itself, where the disk could not read all of a piece. If it cannot read this one, it is damaged.
 fn compare_alone(store: &Store, number: PageNumber) {
-    let mut page = Page::zeroed();
+    let (mut page, began) = (Page::zeroed(), Instant::now());
     match store.data.read_from_disk(number, page.bytes_mut()) {
         Ok(()) => store.data.compare(number, &page, FoundBy::Scrub),
-        Err(error) => store.data.note(number, &error.to_string(), FoundBy::Scrub),
+        Err(error) => store.data.note_unreadable(number, &error, began, FoundBy::Scrub),
     }
 }
 
@@ -158,7 +161,11 @@ pub(super) fn page_count(store: &Store, checkpointed: crate::ids::TxnId) -> Resu
     if store.data.register().has_page(PageNumber(0)) {
         return Ok(None);
     }
-    let Some(page) = store.data.read_unverified(PageNumber(0))? else { return Ok(None) };
+    let page = match store.data.read_or_note(PageNumber(0), FoundBy::Scrub) {
+        Ok(Some(page)) => page,
+        Ok(None) | Err(StorageError::DamagedPage { .. }) => return Ok(None),
+        Err(error) => return Err(error),
+    };
     let superblock = Superblock::decode(&page).ok().filter(|superblock| superblock.txn_id == checkpointed);
     Ok(superblock.map(|superblock| superblock.page_count))
 }
@@ -166,23 +173,35 @@ pub(super) fn page_count(store: &Store, checkpointed: crate::ids::TxnId) -> Resu
 fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), Ended> {
     let mut from = LogIndex(0);
     while let Some(piece) = store.journal.look_at_disk(from, PIECE_BYTES)? {
-        for BadPart { part, error, rebuilt } in piece.bad {
-            let damage = Damage::new(part, &error, FoundBy::Scrub);
-            let mended = match rebuilt {
-                Some(rebuilt) => store.journal.write_rebuilt(rebuilt)?,
-                None => false,
-            };
-            if mended {
-                store.data.register().clear(part, "made anew");
-                store.data.register().note_mended(&damage);
-            } else {
-                store.data.register().note(damage);
+        for Damage { part, .. } in store.data.register().list() {
+            let was_read = matches!(part, DamagedPart::Frame(log_id) if (from..piece.next).contains(&log_id.index));
+            if was_read && piece.bad.iter().all(|bad| bad.part != part) {
+                store.data.register().clear(part, "the scrub does not find it any more");
             }
         }
+        mend_or_note(store, piece.bad)?;
         from = piece.next;
         report.frames += piece.frames;
         report.bytes += piece.bytes;
         go_on(core, store, pause, piece.bytes)?;
+    }
+    Ok(())
+}
+
+/// Rewrites the bad parts of the journal that this node can rebuild, and registers the others.
+pub(super) fn mend_or_note(store: &Store, bad: Vec<BadPart>) -> Result<(), StorageError> {
+    for BadPart { part, error, rebuilt } in bad {
+        let damage = Damage::new(part, &error, FoundBy::Scrub);
+        let mended = match rebuilt {
+            Some(rebuilt) => store.journal.write_rebuilt(rebuilt)?,
+            None => false,
+        };
+        if mended {
+            store.data.register().clear(part, "made anew");
+            store.data.register().note_mended(&damage);
+        } else {
+            store.data.register().note(damage);
+        }
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ use super::pass;
 use crate::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 use crate::engine::{Core, Engine};
 use crate::error::StorageError;
-use crate::ids::{PageNumber, TxnId};
+use crate::ids::{LogIndex, PageNumber, TxnId};
 use crate::journal::frame::Frame;
 use crate::page::{PAGE_BYTES, Page, checksum};
 use crate::store::Store;
@@ -142,6 +142,8 @@ impl Engine {
             return Err(bad.error.into());
         }
         store.data.register().clear(part, "written again");
+        // A bad block of the disk takes the frame's neighbours with it, and the next start needs them too.
+        pass::mend_or_note(&store, store.journal.look_around(index)?)?;
         Ok(())
     }
 
@@ -169,7 +171,7 @@ impl Engine {
                 Err(StorageError::DamagedPage { .. }) => {}
                 Err(error) => return Err(error),
             }
-        } else if let Some(page) = store.data.read_unverified(number)?
+        } else if let Ok(Some(page)) = store.data.read_unverified(number)
             && checksum::verify(number, &page)
         {
             // The file's own is older than a version, and a checkpoint may be writing it: its checksum says what it is.
@@ -179,13 +181,53 @@ impl Engine {
     }
 }
 
-impl Core {
-    /// A page or frame that somebody wanted is damaged: notes it.
+impl Store {
+    /// Reads frames from the journal, and registers one that is damaged, so that it is repaired.
+    pub(crate) fn read_frames(
+        &self,
+        from: LogIndex,
+        until: LogIndex,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, StorageError> {
+        self.journal.read(from, until, max_bytes).inspect_err(|error| self.note_damage(error))
+    }
+
+    /// Registers the frame that an error of the journal names as damaged.
     pub(crate) fn note_damage(&self, error: &StorageError) {
         if let StorageError::DamagedFrame { log_id, .. } = error {
-            let part = DamagedPart::Frame(*log_id);
-            self.store().data.register().note(Damage::new(part, error, FoundBy::Read));
+            self.data.register().note(Damage::new(DamagedPart::Frame(*log_id), error, FoundBy::Read));
         }
+    }
+
+    /// Copies pages of the data file for a seeding or a backup. A damaged page is registered, and is an error. A page
+    /// that a checkpoint may be writing is copied as it is: replay makes it whole.
+    pub(crate) fn copy_pages(&self, first: PageNumber, buffer: &mut [u8]) -> Result<(), StorageError> {
+        let was_read = match self.data.copy_raw(first, buffer) {
+            Err(error) if !error.is_unreadable() => return Err(error),
+            read => read.is_ok(),
+        };
+        for (number, bytes) in (first.0..).map(PageNumber).zip(buffer.as_chunks_mut::<PAGE_BYTES>().0) {
+            if !was_read || self.data.register().has_page(number) || !checksum::verify(number, Page::from_ref(bytes)) {
+                self.copy_suspect(number, bytes)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads one page again, by the steps that keep the scrub from false alarms: see [`super`].
+    fn copy_suspect(&self, number: PageNumber, bytes: &mut [u8; PAGE_BYTES]) -> Result<(), StorageError> {
+        let reader = self.readers.open();
+        if number.0 >= reader.state().superblock.page_count {
+            return self.data.copy_raw(number, bytes);
+        }
+        let is_stable = self.versions.newest_at(number, reader.txn_id()).is_none();
+        let page = self.data.read_or_note(number, FoundBy::Read)?.unwrap_or_else(Page::zeroed);
+        if is_stable {
+            self.data.retry_unreadable(number);
+            self.data.compare(number, &page, FoundBy::Read);
+        }
+        bytes.copy_from_slice(page.bytes());
+        self.data.damage_of(number).map_or(Ok(()), Err)
     }
 }
 

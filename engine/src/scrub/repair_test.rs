@@ -7,7 +7,7 @@ use super::scrub_test::{KEYS, byte_of, data, filled, leaf_of, parts, place, plac
 use crate::btree::{PageSource, ReadError};
 use crate::damage::DamagedPart;
 use crate::engine::Engine;
-use crate::engine::rig_test::{append, check, contents, create, options};
+use crate::engine::rig_test::{append, check, commit, contents, create, options};
 use crate::env::{CrashChoice, Disk, OpenMode, SimDisk};
 use crate::error::StorageError;
 use crate::ids::{LogIndex, PageNumber};
@@ -257,7 +257,12 @@ fn a_frame_that_changes_a_damaged_page_applies_after_the_repair() {
     sim.flip_bit(&data(), byte_of(number.0) + 5000, 1);
     follower.scrub_now().expect("works");
     let before = follower.applied();
-    put(&leader, 9, KEYS);
+    // A small change of each leaf: only a diff needs the old page, a full image does not.
+    commit(&leader, |batch| {
+        for key in (0..KEYS).step_by(10) {
+            batch.put("t", &key.to_be_bytes(), &[9; 300]).expect("fits");
+        }
+    });
     let frame = follow(4).remove(0);
     for _ in 0..2 {
         let refused = follower.apply(&frame);

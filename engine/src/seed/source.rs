@@ -301,7 +301,7 @@ impl SeedSource {
         let wanted = u32::try_from((max_bytes / PAGE_BYTES).max(1)).unwrap_or(u32::MAX);
         let count = wanted.min(self.page_count - next);
         let mut buffer = vec![0; count as usize * PAGE_BYTES];
-        self.store.data.copy_raw(PageNumber(next), &mut buffer)?;
+        self.store.copy_pages(PageNumber(next), &mut buffer)?;
         let target = self.target()?;
         let buffer = Bytes::from(buffer);
         let mut run_start = None;
@@ -361,7 +361,7 @@ impl SeedSource {
         if next >= until {
             return Ok(false);
         }
-        let read = self.store.journal.read(next, until, max_bytes);
+        let read = self.store.read_frames(next, until, max_bytes);
         // A purge may have come between the look at the pin and the journal.
         let frames = read.or_else(|error| self.check_pin().and(Err(error.into())))?;
         assert!(!frames.is_empty(), "the journal is pinned from frame {next} on");

@@ -38,7 +38,7 @@
 //! # Torn or damaged
 //!
 //! A sector is written whole or not at all. So a write that a crash tore leaves parts that are sound, each by itself, and
-//! not of one write; a part that is not sound is damage. What a slot tells:
+//! not of one write; a part that is not sound is damage, and so is a slot that the disk cannot read. What a slot tells:
 //!
 //! | slot 0 | slot 1 | the payload |
 //! | --- | --- | --- |
@@ -178,7 +178,11 @@ impl SlotFile {
         let (mended, unfinished, failed) = (damage, None, None);
         let slots = Self { file, slot_bytes, sequence, payload: payload.clone(), mended, unfinished, failed };
         slots.put(slot, sequence, &payload)?;
-        slots.put(1 - slot, sequence, &payload)?;
+        if slots.mended.is_some() {
+            slots.mend(1 - slot)?;
+        } else {
+            slots.put(1 - slot, sequence, &payload)?;
+        }
         Ok((slots, payload))
     }
 
@@ -255,7 +259,7 @@ impl SlotFile {
         }
         let mut found = Vec::new();
         for slot in [0, 1] {
-            let what = match Slot::read(&*self.file, slot, self.slot_bytes, true)? {
+            let what = match Slot::read(&*self.file, slot, self.slot_bytes, true).or_else(Slot::unreadable)? {
                 Slot::Whole(sequence, payload) if sequence == self.sequence && payload == self.payload => continue,
                 Slot::Whole(sequence, _) => format!("it holds sequence {sequence} and should hold {}", self.sequence),
                 Slot::Torn => "its parts are not of one write".into(),
@@ -263,7 +267,7 @@ impl SlotFile {
             };
             found.push(damaged(&*self.file, slot, self.slot_bytes, &what));
             let (sequence, payload) = (self.sequence, self.payload.clone());
-            self.put(slot, sequence, &payload).inspect_err(|error| self.note(error, sequence, &payload))?;
+            self.mend(slot).inspect_err(|error| self.note(error, sequence, &payload))?;
         }
         Ok(found)
     }
@@ -300,6 +304,16 @@ impl SlotFile {
 
     fn put(&self, slot: u64, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
         self.put_unsynced(slot, sequence, payload)?;
+        self.file.sync_data()
+    }
+
+    /// Writes all of a damaged slot: a disk block that cannot be read can only be written whole.
+    fn mend(&self, slot: u64) -> Result<(), StorageError> {
+        let first = first_part(slot, self.slot_bytes);
+        let mut bytes = encode(first, self.sequence, &self.payload);
+        let unused = (first..first + parts_of(self.slot_bytes)).skip(bytes.len() / PART_BYTES);
+        bytes.extend(unused.flat_map(|number| Part::NEVER_WRITTEN.encode(number, &[])));
+        self.file.write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)?;
         self.file.sync_data()
     }
 
@@ -360,6 +374,11 @@ impl Slot {
         Ok(Self::of(&bytes, first_part(slot, slot_bytes)))
     }
 
+    /// A slot that the disk cannot read is damaged; other errors stay errors.
+    fn unreadable(error: StorageError) -> Result<Self, StorageError> {
+        if error.is_unreadable() { Ok(Self::Damaged(error.to_string())) } else { Err(error) }
+    }
+
     fn of(bytes: &[u8], first_number: u16) -> Self {
         let first = match Part::decode(bytes, first_number) {
             Ok(first) => first,
@@ -401,30 +420,33 @@ fn damaged(file: &dyn DiskFile, slot: u64, slot_bytes: u64, what: &str) -> SlotD
 fn look(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
     let damaged = |slot, what: &str| Some(damaged(file, slot, slot_bytes, what));
     let corrupted = |what: &str| Err(StorageError::corrupted(file.path(), 0, what));
-    let (slot, sequence, payload, damage) =
-        match (Slot::read(file, 0, slot_bytes, false)?, Slot::read(file, 1, slot_bytes, false)?) {
-            (Slot::Whole(zero, payload), Slot::Whole(one, other)) => {
-                if zero == one && payload != other {
-                    return corrupted(&format!("both slots say sequence {zero}, and hold different payloads"));
-                }
-                let lost = |slot, has, newest: u64| {
-                    let what = format!("it holds sequence {has} beside {newest}: it lost a write");
-                    (newest - has > 1).then(|| damaged(slot, &what)).flatten()
-                };
-                if one > zero { (1, one, other, lost(0, zero, one)) } else { (0, zero, payload, lost(1, one, zero)) }
+    let slots = match [0, 1].map(|slot| Slot::read(file, slot, slot_bytes, false)) {
+        [Err(error), Err(_)] => return Err(error),
+        [zero, one] => (zero.or_else(Slot::unreadable)?, one.or_else(Slot::unreadable)?),
+    };
+    let (slot, sequence, payload, damage) = match slots {
+        (Slot::Whole(zero, payload), Slot::Whole(one, other)) => {
+            if zero == one && payload != other {
+                return corrupted(&format!("both slots say sequence {zero}, and hold different payloads"));
             }
-            (Slot::Whole(sequence, payload), Slot::Torn) => (0, sequence, payload, None),
-            (Slot::Torn, Slot::Whole(sequence, payload)) => (1, sequence, payload, None),
-            (Slot::Whole(sequence, payload), Slot::Damaged(what)) => (0, sequence, payload, damaged(1, &what)),
-            (Slot::Damaged(what), Slot::Whole(sequence, payload)) => (1, sequence, payload, damaged(0, &what)),
-            (zero, one) => {
-                let words = |slot| match slot {
-                    Slot::Damaged(what) => what,
-                    _ => "its parts are not of one write".into(),
-                };
-                return corrupted(&format!("both slots are bad: slot 0: {}; slot 1: {}", words(zero), words(one)));
-            }
-        };
+            let lost = |slot, has, newest: u64| {
+                let what = format!("it holds sequence {has} beside {newest}: it lost a write");
+                (newest - has > 1).then(|| damaged(slot, &what)).flatten()
+            };
+            if one > zero { (1, one, other, lost(0, zero, one)) } else { (0, zero, payload, lost(1, one, zero)) }
+        }
+        (Slot::Whole(sequence, payload), Slot::Torn) => (0, sequence, payload, None),
+        (Slot::Torn, Slot::Whole(sequence, payload)) => (1, sequence, payload, None),
+        (Slot::Whole(sequence, payload), Slot::Damaged(what)) => (0, sequence, payload, damaged(1, &what)),
+        (Slot::Damaged(what), Slot::Whole(sequence, payload)) => (1, sequence, payload, damaged(0, &what)),
+        (zero, one) => {
+            let words = |slot| match slot {
+                Slot::Damaged(what) => what,
+                _ => "its parts are not of one write".into(),
+            };
+            return corrupted(&format!("both slots are bad: slot 0: {}; slot 1: {}", words(zero), words(one)));
+        }
+    };
     if sequence == 0 {
         return corrupted("no slot holds a payload that was ever written");
     }

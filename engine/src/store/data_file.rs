@@ -14,15 +14,30 @@
 //!   be read there, only after content was read through the door, and ceases to be so *before* it is zeroed or cut. Since
 //!   there is no version, it was freed by `c`, so that has happened; and nobody made it verified since, because whoever
 //!   saw content had a snapshot that `c` waited for, and who does not sees zeros, which verify nothing.
+//!
+//! # Read errors
+//!
+//! A page that the disk cannot read is damaged. The error may be temporary, and a database alone has no peer to repair it
+//! from, so later reads try the disk again. They accept only what a first read would accept, and write nothing.
+//!
+//! # Zeroed pages
+//!
+//! A page of zeros is a valid free page, so its checksum cannot show that the disk erased it. The file's allocation bitmap
+//! can. A page that is read from the file has not changed from `c` to `s`, and a bitmap in the file that passes its checksum
+//! is of a state from `c` to `t`: the page's bit is the same in all of these. That needs a file that held one state when it
+//! was opened. Blind replay may write a page without its bitmap, so after it only the digest finds a zeroed page.
 
+use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
 use super::PageSums;
+use crate::alloc;
 use crate::btree::PageRef;
 use crate::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
 use crate::env::{Disk, DiskFile, FileMap, OpenMode};
@@ -38,6 +53,10 @@ pub(crate) const PUNCH_FROM_PAGES: u32 = 32;
 const CUT_BYTES: u64 = 128 << 20;
 /// Pages of long values written by one call, 256 KiB.
 const PAGES_PER_CALL: usize = 32;
+/// A failed read that took this long is not repeated at once: a disk may spend seconds on a bad sector.
+const SLOW_READ: Duration = Duration::from_millis(100);
+/// The pause after such a read, as a multiple of the time it took.
+const SLOW_READ_PAUSE: u32 = 10;
 
 #[cfg(test)]
 #[path = "data_file_test.rs"]
@@ -57,6 +76,10 @@ pub(crate) struct DataFile {
     register: Register,
     /// What was offered for pages of which that is not known.
     offers: Mutex<Offers>,
+    /// Pages that are damaged by a read error, and when the disk may be tried again.
+    unreadable: Mutex<BTreeMap<PageNumber, Instant>>,
+    /// The page count of the one state that the file held when it was opened; 0 if it may have held a mixture.
+    pages_at_open: AtomicU32,
 }
 
 /// The byte offset of a page in the data file.
@@ -85,7 +108,19 @@ impl DataFile {
         let map = file.map(map_bytes)?;
         let map_bytes = map.as_ref().map_or(0, FileMap::bytes);
         let (verified, sums, register) = (PageBits::default(), PageSums::default(), Register::default());
-        Ok(Self { file, map, map_bytes, verified, sums, register, offers: Mutex::default() })
+        let (offers, unreadable, pages_at_open) = Default::default();
+        Ok(Self { file, map, map_bytes, verified, sums, register, offers, unreadable, pages_at_open })
+    }
+
+    /// Declares that the file holds a finished checkpoint of `page_count` pages. Fails if it is too short for that.
+    pub(crate) fn expect_pages(&self, page_count: u32) -> Result<(), StorageError> {
+        let (found, expected) = (self.bytes()?, offset_of(PageNumber(page_count)));
+        if found < expected {
+            let what = format!("the file was cut short: its {page_count} pages need {expected} bytes");
+            return Err(StorageError::corrupted(self.path(), found, what));
+        }
+        self.pages_at_open.store(page_count, Ordering::Relaxed);
+        Ok(())
     }
 
     /// The file's name.
@@ -112,10 +147,12 @@ impl DataFile {
 
     #[cold]
     fn read_first(&self, number: PageNumber) -> Result<PageRef<'_>, StorageError> {
-        if let Some(damage) = self.damage_of(number) {
+        if let Some(damage) = self.damage_of(number)
+            && !self.retry_unreadable(number)
+        {
             return Err(damage);
         }
-        let page = self.read_unverified(number)?;
+        let page = self.read_or_note(number, FoundBy::Read)?;
         self.compare(number, page.as_deref().unwrap_or(zero_page()), FoundBy::Read);
         if let Some(damage) = self.damage_of(number) {
             return Err(damage);
@@ -137,19 +174,85 @@ impl DataFile {
         Ok(PageRef::Version(Arc::from(page)))
     }
 
+    /// As [`Self::read_unverified`], and a page that the disk cannot read is registered as damaged.
+    pub(crate) fn read_or_note(
+        &self,
+        number: PageNumber,
+        found_by: FoundBy,
+    ) -> Result<Option<Box<Page>>, StorageError> {
+        let began = Instant::now();
+        self.read_unverified(number).map_err(|error| {
+            if !error.is_unreadable() {
+                return error;
+            }
+            self.note_unreadable(number, &error, began, found_by);
+            self.damaged_page(number, error.to_string())
+        })
+    }
+
+    /// Registers a page whose read, started at `began`, has failed.
+    pub(crate) fn note_unreadable(&self, number: PageNumber, error: &StorageError, began: Instant, found_by: FoundBy) {
+        self.note(number, &error.to_string(), found_by);
+        self.retry_later(number, began);
+    }
+
+    fn retry_later(&self, number: PageNumber, began: Instant) {
+        let took = began.elapsed();
+        let pause = if took < SLOW_READ { Duration::ZERO } else { took * SLOW_READ_PAUSE };
+        self.unreadable.lock().insert(number, Instant::now() + pause);
+    }
+
+    /// Tries the disk again for a page that it could not read, one thread at a time; whether the damage is gone.
+    pub(crate) fn retry_unreadable(&self, number: PageNumber) -> bool {
+        let began = Instant::now();
+        let mut unreadable = self.unreadable.lock();
+        if unreadable.get(&number).is_none_or(|due| *due > began) {
+            return false;
+        }
+        unreadable.remove(&number);
+        drop(unreadable);
+        let mut page = Page::zeroed();
+        if self.read_from_disk(number, page.bytes_mut()).is_err() {
+            self.retry_later(number, began);
+            return false;
+        }
+        let is_sound = self.mismatch(number, &page).is_none();
+        if is_sound {
+            self.register.clear(DamagedPart::Page(number), "the disk reads it again");
+        }
+        is_sound
+    }
+
     /// Compares what was read of a page, of which the caller knows that it stands in the file, with what it must be. What
     /// does not fit is noted, and served to nobody from now on.
     pub(crate) fn compare(&self, number: PageNumber, page: &Page, found_by: FoundBy) {
-        let found = page.checksum();
-        if !checksum::verify(number, page) {
-            self.note(number, &format!("it does not match its checksum {found:016x}"), found_by);
-            return;
-        }
-        let expected = self.sums.get_or_adopt(number, found);
-        if expected != found {
-            let what = format!("its checksum is {found:016x} and should be {expected:016x}: it is an old content");
+        if let Some(what) = self.mismatch(number, page) {
             self.note(number, &what, found_by);
         }
+    }
+
+    /// What is wrong with a page that was read, if anything.
+    fn mismatch(&self, number: PageNumber, page: &Page) -> Option<String> {
+        let found = page.checksum();
+        if !checksum::verify(number, page) {
+            return Some(format!("it does not match its checksum {found:016x}"));
+        }
+        if found == 0 && self.sums.get(number).is_none() && self.is_allocated(number) {
+            return Some("it is all zeros, and is not a free page".to_owned());
+        }
+        let expected = self.sums.get_or_adopt(number, found);
+        (expected != found)
+            .then(|| format!("its checksum is {found:016x} and should be {expected:016x}: it is an old content"))
+    }
+
+    /// Whether the file's own bitmap proves that a page is in use: see "Zeroed pages" above.
+    fn is_allocated(&self, number: PageNumber) -> bool {
+        if number.0 >= self.pages_at_open.load(Ordering::Relaxed) {
+            return false;
+        }
+        let place = alloc::bitmap_page_of(number);
+        let Ok(Some(bitmap)) = self.read_unverified(place) else { return false };
+        place == number || (checksum::verify(place, &bitmap) && alloc::is_set(&bitmap, number))
     }
 
     /// A page is damaged.
@@ -163,7 +266,8 @@ impl DataFile {
         StorageError::DamagedPage { file: self.path(), offset: offset_of(page), page, what }
     }
 
-    fn damage_of(&self, number: PageNumber) -> Option<StorageError> {
+    /// The error for a page that is in the register.
+    pub(crate) fn damage_of(&self, number: PageNumber) -> Option<StorageError> {
         if !self.register.has_page(number) {
             return None;
         }

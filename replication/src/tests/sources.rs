@@ -227,7 +227,7 @@ fn entries_of_a_later_term_wait_for_its_leader() {
     cluster.close();
 }
 
-/// A page that rotted on the source that is named first: what it sends is of no use, and another source is asked.
+/// A page that rotted on the source that is named first: the source finds it and does not send it, and the seeding goes on.
 #[test]
 fn a_source_with_a_damaged_page_is_in_nobodys_way() {
     let (mut cluster, behind) = filled(3, &NodeConfig::default());
@@ -242,7 +242,7 @@ fn a_source_with_a_damaged_page_is_in_nobodys_way() {
     file.write_all_at(&[0xee; 64], page(4_096)).expect("written");
     cluster.nodes[behind].restart();
     is_seeded(&cluster, behind);
-    assert!(cluster.nodes[behind].replica().seedings_begun() > 1, "the page was of no consequence");
+    assert!(cluster.nodes[source].engine().damage_counts().found > 0, "the page was of no consequence");
     file.write_all_at(&sound, page(4_096)).expect("written");
     cluster.close();
 }

@@ -51,7 +51,7 @@ pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
 fn absolute(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
-        (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
+        (Some(parent), Some(name)) if !path.exists() => Ok(parent.canonicalize()?.join(name)),
         _ => path.canonicalize(),
     }
 }

@@ -53,6 +53,10 @@ pub struct Opened {
 
 /// Opens or makes the directory of `config`.
 pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
+    place::must_be_writable(&config.dir)?;
+    if let Some(damage) = crate::again::damage_before() {
+        refill::try_to_begin(config, &*disk, &damage).await;
+    }
     refill::go_on(&*disk, &config.dir)?;
     let damage = match place::look(&*disk, &config.dir)? {
         Place::Database => match open_existing(config, Arc::clone(&disk)).await? {

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use calamus_engine::OpenError;
 use calamus_engine::error::StorageError;
+use calamus_engine::{ApplyError, OpenError};
 
 use crate::failure::Failure;
 use crate::serve::PID_FILE;
@@ -16,15 +16,18 @@ with its old --name and --join; it is filled from its peers. `calamus check DIR`
 /// Whether no other try opens the directory, and only other nodes have what was in it. What another version of this program
 /// wrote is sound, and that one opens it.
 pub fn is_damage(error: &OpenError) -> bool {
-    let is_bad = matches!(
-        error,
+    let is_bad = match error {
+        OpenError::Storage(error) | OpenError::Replay(ApplyError::Storage(error)) => {
+            let is_gone =
+                matches!(error, StorageError::Io { operation: "open" | "list", kind: ErrorKind::NotFound, .. });
+            is_gone || error.damage().is_some() || error.is_unreadable()
+        }
         OpenError::Meta { .. }
-            | OpenError::Damaged { .. }
-            | OpenError::JournalDamaged { .. }
-            | OpenError::Storage(StorageError::Corrupted { .. } | StorageError::DamagedPage { .. })
-            // A file of the database is gone.
-            | OpenError::Storage(StorageError::Io { operation: "open" | "list", kind: ErrorKind::NotFound, .. })
-    );
+        | OpenError::Damaged { .. }
+        | OpenError::JournalDamaged { .. }
+        | OpenError::Replay(ApplyError::PageDiffers { .. } | ApplyError::DigestDiffers { .. }) => true,
+        _ => false,
+    };
     is_bad && !error.to_string().contains("format version")
 }
 
@@ -53,6 +56,15 @@ pub fn explain(dir: &Path, error: &OpenError) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_read_error_is_damage_and_so_is_what_replay_finds() {
+        let unreadable = StorageError::io("g1/data", 0, "read", &rustix::io::Errno::IO.into());
+        for error in [unreadable, StorageError::corrupted("g1/data", 0, "no leaf")] {
+            assert!(is_damage(&error.clone().into()));
+            assert!(is_damage(&OpenError::Replay(error.into())));
+        }
+    }
 
     #[test]
     fn what_another_version_wrote_or_a_disk_refuses_is_no_damage() {

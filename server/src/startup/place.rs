@@ -12,8 +12,10 @@
 use std::path::Path;
 
 use calamus_engine::Engine;
-use calamus_engine::env::Disk;
+use calamus_engine::env::{Disk, belongs_to_file_system};
 use calamus_engine::error::StorageError;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 
 use super::first_start::{self, FirstStart};
 use super::{known, refill};
@@ -32,11 +34,30 @@ pub enum Place {
     Lost,
 }
 
-/// Names that a fresh directory may hold: what a file system or a first moment of ours leaves there.
-const HARMLESS: [&str; 6] = ["lock", "lost+found", "pid", "first-start.new", "cluster.new", "setting-aside.new"];
+/// Names that a fresh directory may hold: what a first moment of ours leaves there.
+const HARMLESS: [&str; 5] = ["lock", "pid", "first-start.new", "cluster.new", "setting-aside.new"];
 
 /// The mark that a restore puts into a directory before anything else.
 const RESTORING: &str = "restoring";
+
+/// Refuses a directory that this process cannot write to. Whatever else is wrong with it is found by [`look`].
+pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
+    let (why, next) = match accessat(CWD, directory, Access::WRITE_OK, AtFlags::EACCESS) {
+        Err(Errno::ROFS) => (
+            "its file system is mounted read-only",
+            "mount it read-write (the kernel makes a file system read-only after disk errors: see `dmesg`)",
+        ),
+        Err(Errno::ACCESS) if directory.is_dir() => {
+            ("this user has no permission to write there", "change its owner or its permissions")
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::new(
+        format!("the directory {} is read-only, and a node must write to it", directory.display()),
+        why,
+        format!("{next}, or give another --dir; `calamus check` and `calamus salvage` can read it as it is"),
+    ))
+}
 
 /// Looks at a directory.
 pub fn look(disk: &dyn Disk, directory: &Path) -> Result<Place, Failure> {
@@ -69,7 +90,8 @@ pub fn look(disk: &dyn Disk, directory: &Path) -> Result<Place, Failure> {
     if names.iter().any(|name| name == known::FILE) {
         return Ok(Place::Lost);
     }
-    match names.iter().find(|name| !HARMLESS.contains(&name.as_str()) && !refill::is_aside(name)) {
+    let is_harmless = |name: &str| HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name);
+    match names.iter().find(|name| !is_harmless(name)) {
         None => Ok(Place::New),
         Some(name) => Err(Failure::new(
             format!("{} is not a directory of Calamus", directory.display()),

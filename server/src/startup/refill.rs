@@ -22,6 +22,10 @@
 //! - The leader may have committed with this node alone, and be lost for good before any other has the entry. Then two of
 //!   three have lost it, and it is in the files that were set aside, as far as it can be read: so they are kept.
 //!
+//! The same is done for a directory that opens, but whose consensus has stopped on damage that no other node could repair. The
+//! argument holds, since it assumes nothing of the files. Where the others cannot fill it, such a node starts on its files as they
+//! are: they may need its vote. If it is killed before it has asked, it meets the damage again.
+//!
 //! A crash at any point: `DIR/setting-aside` is written before the first file is moved, and says where to and what comes
 //! next. While it is there, a start goes on with moving. It is removed once `first-start` is there, which a start goes on with
 //! as after any other first start that was cut off.
@@ -51,6 +55,8 @@ const ASIDE: &str = "damaged-";
 /// What a node needs beside its pages to be filled, in bytes: segments of its journal.
 const JOURNAL_BYTES: u64 = 256 << 20;
 const PAGE_BYTES: u64 = 8192;
+/// How long a node that could open its directory waits for the others to elect a leader without it, in seconds.
+const ELECTION_WAIT_S: u8 = 5;
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// What a person can do about a damaged directory that is the only one there is.
@@ -76,7 +82,7 @@ struct Mark {
 /// if it fails before that.
 pub async fn begin(config: &NodeConfig, disk: &dyn Disk, why: &str) -> Result<FirstStart, Failure> {
     let dir = &config.dir;
-    let what = || format!("the directory {} is damaged beyond opening", dir.display());
+    let what = || format!("the directory {} is damaged beyond repair", dir.display());
     let refuse = |more: String, next: &str| Failure::new(what(), format!("{why}; {more}; nothing was changed"), next);
     let Some(known) = Known::read(disk, dir) else {
         return Err(refuse("it cannot be read any more which node it was".to_owned(), UNKNOWN));
@@ -87,7 +93,7 @@ pub async fn begin(config: &NodeConfig, disk: &dyn Disk, why: &str) -> Result<Fi
         return Err(refuse("it knows of no other node that could fill it again".to_owned(), ALONE));
     }
     let _lock = lock(disk, dir)?;
-    warn!(dir = %dir.display(), why, "the directory is damaged beyond opening; asking the other nodes whether they can fill it again");
+    warn!(dir = %dir.display(), why, "the directory is damaged beyond repair; asking the other nodes whether they can fill it again");
     let others = led(&known, &hosts, patience(config)).await.map_err(|more| refuse(more, ALONE))?;
     check_member(&known, &others).map_err(|more| {
         let next = "if it was removed from the cluster, remove the directory; to join again, start the node with a new \
@@ -128,6 +134,14 @@ pub async fn begin(config: &NodeConfig, disk: &dyn Disk, why: &str) -> Result<Fi
     let bytes = serde_json::to_vec_pretty(&mark).expect("strings are always JSON");
     small_file::write(disk, dir, MARK, &bytes).map_err(cannot)?;
     move_all(disk, dir, mark)
+}
+
+/// As [`begin`], for a directory that can still be opened. The start goes on from whatever this leaves, as after a crash.
+pub async fn try_to_begin(config: &NodeConfig, disk: &dyn Disk, why: &str) {
+    let config = NodeConfig { join_wait_s: ELECTION_WAIT_S.into(), ..config.clone() };
+    if let Err(failure) = begin(&config, disk, why).await {
+        warn!(%failure, "this node cannot be filled again now; it starts on the files that it has");
+    }
 }
 
 /// Asks for the cluster that a node was in, whose files were set aside; `host` was there then.

@@ -2,7 +2,7 @@
 //!
 //! | `node.meta` | `restoring` | others | replace | |
 //! | --- | --- | --- | --- | --- |
-//! | no | no | none, or `lock` | any | build |
+//! | no | no | none, `lock`, or those of a new disk | any | build |
 //! | no | yes | any | any | an interrupted restore: remove what it built, build |
 //! | no | no | some | no | refused |
 //! | no | no | some | yes | build behind the highest generation; what stands there stays until the switch |
@@ -19,7 +19,7 @@ use super::RestoreError;
 use crate::checkpoint::NodeMeta;
 use crate::checkpoint::meta::SLOT_BYTES;
 use crate::engine::{Engine, Paths, VOTE_SLOT_BYTES, Vote, read_meta, remove_other_generations, take_lock};
-use crate::env::{Disk, OpenMode, create_dir_durable};
+use crate::env::{Disk, OpenMode, belongs_to_file_system, create_dir_durable};
 use crate::error::StorageError;
 use crate::ids::{Generation, Term};
 use crate::slots::SlotFile;
@@ -127,7 +127,8 @@ fn check(disk: &dyn Disk, directory: &Path, replace: bool) -> Result<(), Restore
     if replace || !disk.exists(directory)? {
         return Ok(());
     }
-    let found = disk.list_dir(directory)?;
+    let mut found = disk.list_dir(directory)?;
+    found.retain(|name| !belongs_to_file_system(name));
     let mut known = found.iter().filter(|name| *name != "lock");
     let free = match found.iter().any(|name| name == MARK) {
         true => !found.iter().any(|name| name == "node.meta"),

@@ -23,7 +23,7 @@ use crate::backup::surroundings::Surroundings;
 use crate::backup::track::Track;
 use crate::checkpoint::NodeMeta;
 use crate::checkpoint::meta::NodeIdentity;
-use crate::engine::{Engine, EngineOptions, OpenError, Paths, read_meta, take_lock};
+use crate::engine::{Engine, EngineOptions, OpenError, Paths, read_meta, take_read_lock};
 use crate::env::{Disk, OpenMode};
 use crate::error::StorageError;
 use crate::ids::{ClusterId, LogId, LogIndex, PageNumber, RaftId, Timeline, TxnId};
@@ -90,7 +90,7 @@ pub struct RecoverReport {
 /// When a node runs on it; when it cannot be read, or is damaged.
 pub fn examine(disk: &Arc<dyn Disk>, directory: &Path) -> Result<SurvivorReport, RestoreError> {
     ensure_there(&**disk, directory)?;
-    let _lock = take_lock(&**disk, directory).map_err(locked)?;
+    let _lock = take_read_lock(&**disk, directory).map_err(locked)?;
     look(disk, directory, &read_meta(&**disk, directory)?)
 }
 

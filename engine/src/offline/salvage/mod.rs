@@ -22,6 +22,10 @@
 //! The new database is built beside its place, under the name with `.salvage` behind it, closed, and checked; then one
 //! rename brings it to its place, and the directory above is synced. A crash before leaves the other name, which nobody
 //! takes for the result; a failure takes it away again.
+//!
+//! A destination that exists may be a mount point: nothing can be renamed onto it, and what is beside it is on another disk.
+//! There the database is built in a folder inside, and its files are moved up. `node.meta` goes last, after the other names
+//! are durable: without it the destination is no database, and with it a whole one.
 
 mod copy;
 mod orphans;
@@ -38,8 +42,8 @@ use crate::btree::{PageSource, ReadError, TreeKind, TreeState};
 use crate::checkpoint::NodeMeta;
 use crate::checkpoint::meta::SLOT_BYTES;
 use crate::database::WriteError;
-use crate::engine::{Engine, OpenError, Paths, take_lock};
-use crate::env::Disk;
+use crate::engine::{Engine, OpenError, Paths, take_lock, take_read_lock};
+use crate::env::{Disk, belongs_to_file_system};
 use crate::error::StorageError;
 use crate::ids::{ClusterId, LogId, LogIndex, PageNumber, TxnId};
 use crate::journal::{Survey, survey};
@@ -49,6 +53,9 @@ use crate::verify::Progress;
 use copy::Copier;
 use place::Hole;
 use walk::Walk;
+
+/// Where the new database is built inside a destination that exists.
+const UNFINISHED: &str = "unfinished.salvage";
 
 /// What was found and copied.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -165,16 +172,20 @@ pub fn salvage(
     if to.starts_with(from) {
         return Err(SalvageError::Within(to.to_path_buf()));
     }
-    if disk.exists(to)? && !disk.list_dir(to)?.is_empty() {
-        return Err(SalvageError::NotEmpty(to.to_path_buf()));
-    }
-    let unfinished = to.with_added_extension("salvage");
+    let is_there = disk.exists(to)?;
+    let unfinished = if is_there { to.join(UNFINISHED) } else { to.with_added_extension("salvage") };
     if disk.exists(&unfinished)? {
         return Err(SalvageError::Unfinished(unfinished));
+    }
+    if is_there {
+        ensure_empty(&**disk, to)?;
     }
     let mut report = SalvageReport::default();
     let state = read_state(disk, from, &mut report)?;
     let made = fill(disk, &state, &unfinished, &mut report, progress).and_then(|()| {
+        if is_there {
+            return move_up(&**disk, &unfinished, to);
+        }
         disk.rename(&unfinished, to)?;
         let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
         Ok(disk.sync_dir(parent.unwrap_or(Path::new(".")))?)
@@ -186,6 +197,35 @@ pub fn salvage(
     made.map(|()| report)
 }
 
+fn ensure_empty(disk: &dyn Disk, to: &Path) -> Result<(), SalvageError> {
+    let is_harmless = |name: &String| name == "lock" || name == UNFINISHED || belongs_to_file_system(name);
+    if disk.list_dir(to)?.iter().all(is_harmless) { Ok(()) } else { Err(SalvageError::NotEmpty(to.to_path_buf())) }
+}
+
+/// Moves the database in `built` into the directory above it, `to`. After a failure it is moved back.
+fn move_up(disk: &dyn Disk, built: &Path, to: &Path) -> Result<(), SalvageError> {
+    let _lock = take_lock(disk, to)?;
+    // Again: somebody may have come while the database was built.
+    ensure_empty(disk, to)?;
+    let mut names = disk.list_dir(built)?;
+    names.retain(|name| to.join(name) != Paths::lock(to));
+    names.sort_by_key(|name| to.join(name) == Paths::meta(to));
+    let moved = names.iter().try_for_each(|name| {
+        disk.rename(&built.join(name), &to.join(name))?;
+        disk.sync_dir(to)
+    });
+    if moved.is_err() {
+        for name in names.iter().rev() {
+            if disk.exists(&to.join(name))? {
+                disk.rename(&to.join(name), &built.join(name))?;
+            }
+        }
+    } else if let Err(error) = disk.remove_dir_all(built) {
+        tracing::warn!(%error, "the new database is whole; the folder in which it was built can be removed");
+    }
+    Ok(moved?)
+}
+
 /// Builds the state to copy from, as late as it can be had.
 fn read_state(
     disk: &Arc<dyn Disk>,
@@ -195,7 +235,7 @@ fn read_state(
     if !Engine::exists(&**disk, directory)? {
         return Err(OpenError::Missing(directory.to_path_buf()).into());
     }
-    let lock = take_lock(&**disk, directory)?;
+    let lock = take_read_lock(&**disk, directory)?;
     let file = Paths::meta(directory);
     let found = SlotFile::look(&**disk, &file, SLOT_BYTES).ok();
     let meta = found.and_then(|found| NodeMeta::decode(&found.payload).ok());

@@ -1,0 +1,170 @@
+//! New disks, read-only disks, and disks that lose what a node needs.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use calamus_engine::Database;
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::common::{Node, run, stderr, wait_for};
+use crate::{DONE, FAILED, members, put, text, three, voters};
+
+/// A folder, and a user to whom permissions apply: `nobody` where the tests run as root.
+struct User(TempDir);
+
+impl User {
+    fn new() -> User {
+        let user = User(tempfile::tempdir().unwrap());
+        // The build directory may be closed to that user.
+        let (from, to) = (env!("CARGO_BIN_EXE_calamus"), user.path("calamus"));
+        assert!(fs::hard_link(from, &to).is_ok() || Command::new("cp").arg(from).arg(&to).status().unwrap().success());
+        fs::set_permissions(user.0.path(), Permissions::from_mode(0o755)).unwrap();
+        user
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn chmod(&self, arguments: &str) {
+        assert!(
+            Command::new("chmod").args(arguments.split(' ')).current_dir(self.0.path()).status().unwrap().success()
+        );
+    }
+
+    /// Runs the binary in the folder; what it wrote to stderr.
+    #[track_caller]
+    fn run(&self, arguments: &str, code: Option<i32>) -> String {
+        let mut command = Command::new(self.path("calamus"));
+        if rustix::process::geteuid().is_root() {
+            command.uid(65_534).gid(65_534);
+        }
+        let output = command.args(arguments.split(' ')).env_clear().current_dir(self.0.path()).output().unwrap();
+        assert_eq!(output.status.code(), code, "{arguments}: {}", stderr(&output));
+        stderr(&output)
+    }
+}
+
+impl Drop for User {
+    fn drop(&mut self) {
+        self.chmod("-R u+rwX .");
+    }
+}
+
+#[test]
+fn new_disks_are_empty_and_read_only_ones_can_be_read() {
+    let user = User::new();
+    let disks = ["node", "backups", "restored", "saved", "embedded"];
+    for disk in disks {
+        for name in ["lost+found", ".snapshot"] {
+            fs::create_dir_all(user.path(&format!("mnt/{disk}/{name}"))).unwrap();
+        }
+    }
+    let config = user.path("calamus.toml");
+    fs::write(&config, format!("[backup.targets.near]\nurl = {:?}\n", text(&user.path("mnt/backups")))).unwrap();
+    let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--config", text(&config)];
+    let mut node = Node::start(&user.path("mnt/node"), &flags);
+    put(&node.address, "k");
+    assert_eq!(run(&["backup", "full", "--target", "near", "--node", &node.address]).status.code(), DONE);
+    assert_eq!(node.process.end(Signal::TERM).code(), DONE);
+    let open = Database::open(&user.path("mnt/embedded")).unwrap();
+    user.chmod("a=r mnt/embedded/lock");
+    user.chmod("-R a=rX mnt/node mnt/backups");
+    user.chmod("777 mnt/restored mnt/saved mnt/embedded");
+    disks.iter().for_each(|disk| user.chmod(&format!("0 mnt/{disk}/lost+found")));
+    // As with a mount point, nothing can be made beside a disk, or renamed onto it.
+    user.chmod("111 mnt");
+
+    assert!(user.run("check mnt/embedded", FAILED).contains("in use"));
+    drop(open);
+    user.run("cluster recover --dir mnt/node", Some(4));
+    for command in [
+        "check mnt/node",
+        "journal mnt/node",
+        "page mnt/node 0",
+        "salvage mnt/node mnt/saved",
+        "check mnt/saved",
+        "backup list --at mnt/backups",
+        "backup verify --at mnt/backups",
+        "backup expire --at mnt/backups --keep-chains 1",
+        "restore --from mnt/backups --to mnt/restored",
+        "check mnt/restored",
+    ] {
+        user.run(command, DONE);
+    }
+    assert!(user.path("mnt/saved/lost+found").exists() && !user.path("mnt/saved/unfinished.salvage").exists());
+    assert!(user.run("salvage mnt/node mnt/saved", FAILED).contains("not empty"));
+    assert!(user.run("serve --dir mnt/node", FAILED).contains("is read-only"));
+    // A copy that lacks its lock file.
+    user.chmod("u+w mnt/node");
+    fs::remove_file(user.path("mnt/node/lock")).unwrap();
+    user.chmod("u-w mnt/node");
+    user.run("check mnt/node", DONE);
+}
+
+/// Three nodes that hold the key `k`; the last one is stopped, with all of its pages in its data file.
+fn with_one_stopped(temp: &Path) -> ([PathBuf; 3], Vec<Node>, File) {
+    let dirs = ["n1", "n2", "n3"].map(|name| temp.join(name));
+    let mut nodes = three(&dirs);
+    put(&nodes[0].address, "k");
+    wait_until_it_has(&nodes[2], "k");
+    wait_for("the file `cluster` is there", || dirs[2].join("cluster").exists().then_some(()));
+    assert_eq!(nodes[2].process.end(Signal::TERM).code(), DONE);
+    let data =
+        fs::read_dir(&dirs[2]).unwrap().map(|entry| entry.unwrap().path().join("data")).find(|data| data.exists());
+    (dirs, nodes, File::options().write(true).open(data.unwrap()).unwrap())
+}
+
+fn has(node: &Node, key: &str) -> bool {
+    run(&["get", "t", key, "--local", "--timeout", "1", "--endpoints", &node.address]).stdout == b"v"
+}
+
+fn wait_until_it_has(node: &Node, key: &str) {
+    wait_for("the node has the key", || has(node, key).then_some(()));
+}
+
+#[test]
+fn a_root_is_repaired_with_the_scrub_turned_off() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dirs, _nodes, data) = with_one_stopped(temp.path());
+    data.write_all_at(b"damage", 2 * 8192 + 4000).unwrap();
+    let node = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
+    wait_for("a repair", || (has(&node, "k") && members(&node.address)?[2]["damage_repaired"] == 1).then_some(()));
+    assert!(!dirs[2].join("damaged-1").exists());
+}
+
+#[test]
+fn a_node_that_needs_a_page_which_no_other_has_any_more_is_filled_again() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dirs, mut nodes, data) = with_one_stopped(temp.path());
+    data.write_all_at(b"damage", 2 * 8192 + 4000).unwrap();
+    put(&nodes[0].address, "later");
+    // Their last checkpoint overwrites the version that the third one needs.
+    for node in 0..2 {
+        wait_until_it_has(&nodes[node], "later");
+        assert_eq!(nodes[node].process.end(Signal::TERM).code(), DONE);
+        nodes[node] = Node::start(&dirs[node], &[]);
+    }
+    nodes[2] = Node::spawn(&dirs[2], &[]);
+    wait_for("the files are set aside", || dirs[2].join("damaged-1").exists().then_some(()));
+    wait_until_it_has(&nodes[2], "later");
+    voters(&nodes[0].address, 3);
+}
+
+#[test]
+fn a_node_whose_data_file_is_cut_short_says_so_and_is_filled_again_by_its_next_start() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dirs, _nodes, data) = with_one_stopped(temp.path());
+    let mut node = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
+    wait_until_it_has(&node, "k");
+    data.set_len(2 * 8192).unwrap();
+    has(&node, "k");
+    assert_eq!(node.process.wait().code(), FAILED);
+    assert!(node.process.read_log().contains("/data cannot be read (SIGBUS"));
+    wait_until_it_has(&Node::start(&dirs[2], &[]), "k");
+    assert!(dirs[2].join("damaged-1").exists());
+}
