@@ -123,14 +123,7 @@ impl Txn {
     /// Deletes all keys of a range; see [`range`].
     #[must_use]
     pub fn delete_range(self, tree: impl Into<String>, range: Range) -> Txn {
-        self.operation(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range), limit: 0 }))
-    }
-
-    /// Deletes the first part of a range: at most `limit` keys, and no more than others can wait for; the result says what is
-    /// left. [`crate::Client::delete_range`] does so until nothing is.
-    #[must_use]
-    pub fn delete_range_part(self, tree: impl Into<String>, range: Range, limit: u64) -> Txn {
-        self.operation(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range), limit }))
+        self.operation(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range) }))
     }
 
     /// Reads a key, as of this place in the transaction.

@@ -5,8 +5,9 @@
 //! clock. So a member that is down still counts with its last answer.
 //!
 //! Where no majority can correct it (one node, or most clocks wrong), records get the wrong time. When the clock is set back, the
-//! leader commits an entry to the tree `$clock` at once. Without it, a restore could not tell whether the wrongly dated records
-//! came before or after a moment between the correction and the next write.
+//! leader commits an entry to the tree `$clock` at once, and deletes it when the time is where it was. One of the two marks the
+//! correction. Without it, a restore could not tell whether the wrongly dated records came before or after
+//! a moment between the correction and the next write.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use calamus_engine::backup::{RealSurroundings, Surroundings};
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{Operation, Put, TxnRequest};
+use calamus_proto::v1::{Delete, Operation, Put, TxnRequest};
 use calamus_replication::{Leadership, Node};
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -31,6 +32,10 @@ const LOOK: Duration = Duration::from_millis(250);
 const ASK_SETTLED: Duration = Duration::from_secs(10);
 /// How often they are asked otherwise.
 const ASK_UNSETTLED: Duration = Duration::from_secs(1);
+
+/// Where the time is kept that a clock was set back from: microseconds since 1970, in decimal digits.
+const TREE: &str = "$clock";
+const KEY: &str = "set back from";
 
 /// The time of the majority. A process is one node.
 static AGREED: Mutex<Option<Reading>> = Mutex::new(None);
@@ -95,7 +100,7 @@ pub(crate) fn error_in_words(shown: u64, right: u64) -> Option<String> {
 pub(crate) async fn keep(node: &Node) -> Infallible {
     let raft_id = node.engine().identity().raft_id.0;
     let mut others = BTreeMap::new();
-    let mut was_wrong = false;
+    let (mut was_wrong, mut seen) = (false, node.engine().applied().wall_time_micros);
     loop {
         let members = ask_members(node, raft_id, &mut others).await;
         let own = Reading::new(machine_micros());
@@ -114,7 +119,7 @@ pub(crate) async fn keep(node: &Node) -> Infallible {
         let settled = clocks.len() == members && clocks.iter().all(|clock| agree(*clock, own.micros));
         let pause = if settled { ASK_SETTLED } else { ASK_UNSETTLED };
         while own.at.elapsed() < pause && agree(own.now(), machine_micros()) && node.members().len() == members {
-            mark_step_back(node).await;
+            mark_steps(node, &mut seen).await;
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -135,20 +140,35 @@ async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>)
     members.len()
 }
 
-/// On a leader whose last record is dated in the future: commits one with the time of now.
-async fn mark_step_back(node: &Node) {
+/// On a leader: commits a transaction when the time has gone back, and another when it is where it was before.
+/// `seen` is the time of the last record at the previous look. After a failure the next look tries again.
+async fn mark_steps(node: &Node, seen: &mut u64) {
+    let (last, now) = (node.engine().applied().wall_time_micros, now_micros());
+    let before = std::mem::replace(seen, last).max(last);
     if !matches!(*node.leadership().borrow(), Leadership::Leading { .. }) {
         return;
     }
-    let (last, now) = (node.engine().applied().wall_time_micros, now_micros());
-    let Some(error) = error_in_words(last, now).filter(|_| last > now) else { return };
-    let value = serde_json::json!({ "from_micros": last, "to_micros": now }).to_string().into();
-    let put = Put { tree: "$clock".to_owned(), key: "set back".into(), value, tree_must_exist: false };
-    let request = TxnRequest { operations: vec![Operation { kind: Some(Kind::Put(put)) }], ..TxnRequest::default() };
-    // After a failure the next look tries again.
-    if let Ok(answer) = node.system_txn(request).await {
-        warn!(txn = answer.txn_id, "a clock was set back: the transaction before this one is dated {error}");
+    let commit = |kind| {
+        node.system_txn(TxnRequest { operations: vec![Operation { kind: Some(kind) }], ..TxnRequest::default() })
+    };
+    let (tree, key) = (TREE.to_owned(), KEY.into());
+    if let Some(error) = error_in_words(before, now).filter(|_| before > now) {
+        let put = Put { tree, key, value: before.to_string().into(), tree_must_exist: false };
+        *seen = before;
+        if let Ok(answer) = commit(Kind::Put(put)).await {
+            *seen = now;
+            warn!(txn = answer.txn_id, "a clock was set back: transactions before this one are dated {error}");
+        }
+    } else if set_back_from(node).is_some_and(|from| from <= now)
+        && let Ok(answer) = commit(Kind::Delete(Delete { tree, key })).await
+    {
+        info!(txn = answer.txn_id, "the clock has reached the time that it was set back from");
     }
+}
+
+fn set_back_from(node: &Node) -> Option<u64> {
+    let value = node.engine().read().get(TREE, KEY.as_bytes()).ok()??.value.to_vec().ok()?;
+    String::from_utf8(value).ok()?.parse().ok()
 }
 
 /// This time, for the backups that a node makes.

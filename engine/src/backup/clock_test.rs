@@ -96,8 +96,7 @@ fn moments_before_and_after_a_wrong_clock_are_restored() {
     for error in [60, -60, YEAR_SECONDS, -YEAR_SECONDS] {
         for backup_meanwhile in [false, true] {
             let mut rig = Rig::new();
-            let mut moments = vec![rig.write()];
-            rig.write();
+            let mut moments = vec![rig.write(), rig.write()];
             rig.time.set_wrong_by(error);
             rig.write();
             if backup_meanwhile {
@@ -111,7 +110,7 @@ fn moments_before_and_after_a_wrong_clock_are_restored() {
             rig.backups.incremental(&rig.life.engine, &mut go_on).unwrap();
             let case = format!("wrong by {error} s, a backup meanwhile: {backup_meanwhile}");
             rig.assert_restores(&moments, &case);
-            assert_eq!(rig.restore(RestorePoint::Time(moments[1].0)).unwrap().clock_set_back_after.len(), 1, "{case}");
+            assert_eq!(rig.restore(RestorePoint::Time(moments[2].0)).unwrap().clock_set_back_after.len(), 1, "{case}");
             // The jump passes over these, and the backups do not have them.
             for outside in [moments[0].0 - 30_000_000, rig.time.wall_micros() + 5_000_000] {
                 assert!(matches!(rig.restore(RestorePoint::Time(outside)), Err(RestoreError::Point(_))), "{case}");
@@ -156,4 +155,15 @@ fn retention_goes_by_the_right_time() {
         rig.time.pass(8 * DAY);
         assert_eq!(kept(), 1, "wrong by {error} s");
     }
+}
+
+#[test]
+fn a_last_backup_by_a_clock_that_is_behind_hides_no_earlier_moment() {
+    let mut rig = Rig::new();
+    let moments = [rig.write(), rig.write()];
+    rig.full();
+    rig.time.set_wrong_by(-YEAR_SECONDS);
+    rig.write();
+    rig.full();
+    rig.assert_restores(&moments, "behind at the end");
 }

@@ -176,7 +176,7 @@ fn scans_walk_ranges_both_ways_up_to_a_limit() {
 fn delete_range_deletes_what_a_scan_of_it_shows() {
     let mut rig = Rig::new();
     rig.ok(["a", "ab", "b", "ba", "c"].map(|key| put("t", key, key)).to_vec());
-    let deletes = |range: Option<Range>| op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range, limit: 0 }));
+    let deletes = |range: Option<Range>| op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range }));
     let deleted = |result: &ResultKind| {
         let ResultKind::DeleteRange(delete) = result else { panic!("not a delete of a range: {result:?}") };
         delete.deleted
@@ -187,25 +187,6 @@ fn delete_range_deletes_what_a_scan_of_it_shows() {
     assert_eq!([0, 1, 3].map(|place: usize| deleted(&results[place])), [0, 2, 3]);
     assert_eq!(keys(&results[2]).0, ["a", "ab", "c"]);
     assert!(rig.contents().is_empty());
-}
-
-#[test]
-fn a_range_is_deleted_in_parts_that_say_what_is_left() {
-    let mut rig = Rig::new();
-    rig.ok(["a", "b1", "b2", "b3", "c"].map(|key| put("t", key, key)).to_vec());
-    let prefix = Range { prefix: bytes("b"), ..Range::default() };
-    let part =
-        |range: Range, limit| op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range: Some(range), limit }));
-    let results = rig.ok(vec![part(prefix, 2)]);
-    let rest = Range { start: bytes("b3"), end: bytes("c"), prefix: Bytes::new() };
-    assert_eq!(results, [ResultKind::DeleteRange(DeleteRangeResult { deleted: 2, rest: Some(rest.clone()) })]);
-    // What was written behind the part that is done stays.
-    rig.ok(vec![put("t", "b1", "new")]);
-    for deleted in [1, 0] {
-        let results = rig.ok(vec![part(rest.clone(), 2)]);
-        assert_eq!(results, [ResultKind::DeleteRange(DeleteRangeResult { deleted, rest: None })]);
-    }
-    assert_eq!(keys(&rig.ok(vec![scan("t", None, 0, false)])[0]).0, ["a", "b1", "c"]);
 }
 
 #[test]
@@ -281,7 +262,7 @@ fn an_unknown_tree_is_named() {
     let mut rig = Rig::new();
     let must_exist =
         op(Kind::Put(Put { tree: "nowhere".to_owned(), key: bytes("k"), value: bytes("v"), tree_must_exist: true }));
-    let range = op(Kind::DeleteRange(DeleteRange { tree: "nowhere".to_owned(), range: None, limit: 0 }));
+    let range = op(Kind::DeleteRange(DeleteRange { tree: "nowhere".to_owned(), range: None }));
     for operation in [must_exist, delete("nowhere", "k"), range, get("nowhere", "k"), scan("nowhere", None, 0, false)] {
         let error = rig.fails(vec![put("other", "k", "v"), operation]);
         assert_eq!(error.reason, reason::NO_SUCH_TREE);
@@ -369,14 +350,7 @@ fn no_result_takes_more_than_is_counted() {
     for (kind, counted) in [
         (ResultKind::Put(PutResult { previous_version: u64::MAX }), 0),
         (ResultKind::Delete(DeleteResult { previous_version: u64::MAX }), 0),
-        (ResultKind::DeleteRange(DeleteRangeResult { deleted: u64::MAX, rest: None }), 0),
-        (
-            ResultKind::DeleteRange(DeleteRangeResult {
-                deleted: u64::MAX,
-                rest: Some(Range { start: vec![0; key].into(), end: vec![0; key].into(), prefix: Bytes::new() }),
-            }),
-            2 * key + ENTRY_OVERHEAD_BYTES,
-        ),
+        (ResultKind::DeleteRange(DeleteRangeResult { deleted: u64::MAX }), 0),
         (ResultKind::Add(AddResult { value: -1 }), 0),
         (ResultKind::Tree(TreeResult { changed: true }), 0),
         (ResultKind::Get(GetResult { entry: None }), 0),

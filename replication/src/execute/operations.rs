@@ -23,8 +23,6 @@ use crate::error::reason;
 pub(super) const RESULT_BYTES: usize = 16;
 /// What an entry or a key in a result takes beside its key and value, in bytes: at most, too.
 pub(super) const ENTRY_OVERHEAD_BYTES: usize = 32;
-/// The pages that a part of a range frees, about: 32 MiB. Transactions that wait meanwhile wait for some 10 ms.
-const PAGES_PER_PART: u64 = 4096;
 /// The most keys that the puts under next numbers of a transaction pass over.
 const MAX_PASSED_OVER: usize = 10_000;
 
@@ -110,7 +108,7 @@ fn run(batch: &mut Batch, operation: &Operation, budget: &mut Budget) -> Result<
     match operation.kind.as_ref().expect("validated") {
         Kind::Put(operation) => put(batch, operation),
         Kind::Delete(operation) => delete(batch, operation),
-        Kind::DeleteRange(operation) => delete_range(batch, operation, budget),
+        Kind::DeleteRange(operation) => delete_range(batch, operation),
         Kind::Get(operation) => get(batch, operation, budget),
         Kind::Scan(operation) => scan(batch, operation, budget),
         Kind::Add(operation) => add(batch, operation),
@@ -153,24 +151,15 @@ fn delete(batch: &mut Batch, delete: &Delete) -> Result<ResultKind, Fault> {
     Ok(ResultKind::Delete(DeleteResult { previous_version: previous.map_or(0, |version| version.0) }))
 }
 
-fn delete_range(batch: &mut Batch, delete: &DeleteRange, budget: &mut Budget) -> Result<ResultKind, Fault> {
+fn delete_range(batch: &mut Batch, delete: &DeleteRange) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
     let range = KeyRange::from_message(delete.range.as_ref()).expect("validated");
     if range.is_empty() {
-        return Ok(ResultKind::DeleteRange(DeleteRangeResult::default()));
+        return Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted: 0 }));
     }
     let (start, end) = range.bounds();
-    if delete.limit == 0 {
-        let deleted = batch.delete_range(&delete.tree, start, end).map_err(from_batch)?;
-        return Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted, rest: None }));
-    }
-    let part = batch.delete_range_part(&delete.tree, start, end, delete.limit, PAGES_PER_PART);
-    let (deleted, next) = part.map_err(from_batch)?;
-    let rest = next.map(|next| range.rest_from(next));
-    if let Some(rest) = &rest {
-        budget.take_entry(rest.start.len() + rest.end.len())?;
-    }
-    Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted, rest }))
+    let deleted = batch.delete_range(&delete.tree, start, end).map_err(from_batch)?;
+    Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted }))
 }
 
 fn to_bytes(value: &Value<'_>) -> Result<Bytes, Fault> {

@@ -69,7 +69,7 @@ fn only_nodes_name_the_trees_of_the_system() {
 fn ranges_are_well_formed() {
     let bad = Range { start: bytes("b"), end: bytes("a"), prefix: Bytes::new() };
     let scan = op(Kind::Scan(ScanOperation { tree: "t".to_owned(), range: Some(bad.clone()), ..Default::default() }));
-    let delete = op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range: Some(bad), limit: 0 }));
+    let delete = op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range: Some(bad) }));
     for operation in [scan, delete] {
         assert_eq!(refused(&txn(vec![operation])).0, reason::BAD_RANGE);
     }

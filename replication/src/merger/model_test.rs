@@ -24,7 +24,6 @@ use rand::{Rng, SeedableRng};
 use super::test_consensus::{Fate, TestConsensus};
 use super::{Answer, Merger, MergerOptions};
 use crate::error::Outcome;
-use crate::execute::range::KeyRange;
 use crate::test_requests::{add, bytes, delete, exists, get, guard, op, put, scan, txn, version};
 
 const CLIENTS: u64 = 6;
@@ -55,10 +54,7 @@ fn random_operation(rng: &mut StdRng, key: &str) -> Operation {
     match rng.random_range(0..10) {
         0..=3 => put("t", key, &rng.random_range(0..3).to_string()),
         4 => delete("t", key),
-        5 => {
-            let limit = rng.random_range(0..3);
-            op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range: Some(prefix), limit }))
-        }
+        5 => op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range: Some(prefix) })),
         6 => add("t", &format!("#{key}"), rng.random_range(-5..5)),
         7 => scan("t", Some(prefix), rng.random_range(0..4), rng.random()),
         _ => get("t", key),
@@ -128,13 +124,9 @@ fn model_operation(map: &mut Map, txn_id: u64, operation: &Operation) -> String 
             ResultKind::Delete(wire::DeleteResult { previous_version: old.map_or(0, |old| old.1) })
         }
         Kind::DeleteRange(delete) => {
-            let mut keys: Vec<String> = map.keys().filter(|key| in_range(&delete.range, key)).cloned().collect();
-            let left =
-                if delete.limit == 0 { Vec::new() } else { keys.split_off(keys.len().min(delete.limit as usize)) };
-            keys.iter().for_each(|key| drop(map.remove(key)));
-            let range = KeyRange::from_message(delete.range.as_ref()).unwrap();
-            let rest = left.first().map(|next| range.rest_from(next.clone().into_bytes()));
-            ResultKind::DeleteRange(wire::DeleteRangeResult { deleted: keys.len() as u64, rest })
+            let before = map.len();
+            map.retain(|key, _| !in_range(&delete.range, key));
+            ResultKind::DeleteRange(wire::DeleteRangeResult { deleted: (before - map.len()) as u64 })
         }
         Kind::Get(get) => {
             let key = text(&get.key);

@@ -117,3 +117,17 @@ fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
     });
     write_until("purged", 40);
 }
+
+#[test]
+fn a_moment_after_the_correction_has_what_was_written_under_a_clock_that_was_behind() {
+    let bed = Bed::new("");
+    let node = bed.node_with_a_clock(0);
+    put(&node, "before");
+    back_up(&node);
+    bed.shift_clock(-YEAR);
+    logs(&node, "a clock was set back");
+    put(&node, "meanwhile");
+    bed.shift_clock(0);
+    logs(&node, "the clock has reached");
+    bed.assert_now_is_restored(&node, || put(&node, "after"));
+}

@@ -6,12 +6,15 @@
 //! A clock that was wrong adds a jump forward, when it goes ahead or when it is corrected after being behind. The jump crosses
 //! every moment that it skips, and it is at least as wide as the clock was wrong. So the narrowest crossing wins. A jump wins
 //! only where the database was idle for longer than the error of the clock, or for a moment between the last record before
-//! the wrong time and the first after it. The caller learns that the times were out of order.
+//! the wrong time and the first after it. Such a moment gets the state before the wrong time: that may lack writes, and has no
+//! later ones. The caller learns that the times were out of order.
 //!
 //! The time before the first backup, after the last one, and in a gap between chains are crossings too, with no state.
 //!
 //! Manifests say which increments must be read: those that begin before the moment and end after it, and those that end
 //! earlier than they begin.
+
+use std::ops::Range;
 
 use super::plan;
 use crate::backup::catalog::Catalog;
@@ -32,6 +35,8 @@ struct Search {
     crossings: Vec<(u64, Option<TxnId>)>,
     /// The last transactions before the time went back.
     set_back_after: Vec<TxnId>,
+    /// The times that the last such step went back over.
+    set_back: Range<u64>,
 }
 
 impl Backups {
@@ -44,7 +49,7 @@ impl Backups {
         meter: &mut Meter<'_>,
     ) -> Result<(TxnId, Vec<TxnId>), RestoreError> {
         let chains = plan::chains(catalog, upto)?;
-        let mut search = Search { micros, crossings: Vec::new(), set_back_after: Vec::new() };
+        let mut search = Search { micros, crossings: Vec::new(), set_back_after: Vec::new(), set_back: 0..0 };
         search.around(&plan::stretches(&chains));
         for manifest in chains.iter().flat_map(|chain| &chain[1..]).map(|backup| &backup.manifest) {
             let (from, to) = (manifest.start.wall_time_micros, manifest.end.wall_time_micros);
@@ -61,12 +66,23 @@ impl Backups {
         if let Some((_, Some(txn))) = best {
             return Ok((*txn, search.set_back_after));
         }
+        // The log may end with a clock that is behind. A backup from just before that knows how long its state lasted.
+        let lasted = |made: &&Manifest| {
+            search.set_back_after.contains(&TxnId(made.end.txn_id))
+                && (made.end.wall_time_micros..=made.as_of_micros).contains(&micros)
+        };
+        if let Some(made) = chains.iter().copied().flatten().map(|backup| &backup.manifest).find(lasted) {
+            return Ok((TxnId(made.end.txn_id), search.set_back_after));
+        }
         // The moment may be in a backup that is damaged.
         let before = chains.iter().rfind(|chain| chain[0].manifest.end.wall_time_micros <= micros);
         plan::check_since(catalog, upto, &before.unwrap_or(&chains[0])[0].manifest)?;
         let there = plan::spans(&chains, |first, last| {
             format!("{} to {}", rfc3339(first.end.wall_time_micros), rfc3339(complete_until(last)))
         });
+        let clock =
+            search.set_back_after.last().map(|txn| format!("; a clock was set back after txn {txn}: ask for a txn"));
+        let there = there + &clock.unwrap_or_default();
         let why = if before.is_none() { ": the oldest chain begins with a later transaction" } else { "" };
         Err(RestoreError::Point(format!("no backup has the moment {}{why}; the backups have {there}", rfc3339(micros))))
     }
@@ -84,8 +100,9 @@ impl Backups {
                 let to = track.state.wall_time_micros;
                 if to < from {
                     search.set_back_after.push(txn);
+                    search.set_back = to..from;
                 } else if (from..to).contains(&search.micros) {
-                    search.crossings.push((to - from, Some(txn)));
+                    search.cross(txn, from, to);
                 }
             }
             meter.moved(Stage::Frames, stored)?;
@@ -95,6 +112,14 @@ impl Backups {
 }
 
 impl Search {
+    /// Adds the crossing after `txn`, at which the time goes `from` before the moment `to` after it.
+    fn cross(&mut self, txn: TxnId, from: u64, to: u64) {
+        let Range { start: fell_to, end: fell_from } = self.set_back;
+        // A jump that undoes most of a step back corrects a clock that was behind.
+        let corrects = from < fell_to.midpoint(fell_from) && fell_from <= self.micros;
+        self.crossings.push((to - from, if corrects { self.set_back_after.last().copied() } else { Some(txn) }));
+    }
+
     /// Adds the crossings before, between and after the stretches that the backups cover.
     fn around(&mut self, stretches: &[(&Manifest, &Manifest)]) {
         let begins = |number: usize| stretches.get(number).map(|(first, _)| first.end.wall_time_micros);

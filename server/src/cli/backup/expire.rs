@@ -1,5 +1,6 @@
 //! `calamus backup expire`
 
+use std::io::{Write, stderr};
 use std::time::Duration;
 
 use calamus_engine::backup::{ExpireReport, Keep};
@@ -8,9 +9,11 @@ use serde_json::json;
 
 use super::list::unreadable;
 use super::{open, words};
+use crate::backup::describe;
 use crate::backup::place::PlaceUrl;
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure, table};
+use crate::clock;
 
 /// Options of `backup expire`.
 #[derive(Debug, Args)]
@@ -38,7 +41,16 @@ pub fn run(args: &ExpireArgs) -> Result<Exit, Failure> {
     let mut keep = Keep::default();
     keep.chains = args.keep_chains.map(|chains| chains as usize);
     keep.age = args.keep_days.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let report = open(&args.at)?.expire(keep, args.dry_run).map_err(|error| unreadable(&args.at, &error))?;
+    let backups = open(&args.at)?;
+    if let Some(most) = keep.age.filter(|most| !most.is_zero())
+        && let Some(newest) = describe::newest(&backups.list().map_err(|error| unreadable(&args.at, &error))?)
+        && let Some(age) = clock::age(newest.as_of_micros, clock::now_micros()).filter(|age| *age > most)
+    {
+        let days = age.as_secs() / 86_400;
+        let _ =
+            writeln!(stderr(), "calamus: even the newest backup is {days} days old: check the backups, and the clocks");
+    }
+    let report = backups.expire(keep, args.dry_run).map_err(|error| unreadable(&args.at, &error))?;
     print(if args.json { json(args, &report) } else { text(args, &report) }, Exit::Done)
 }
 
