@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_proto::v1::{Consistency, ListTreesRequest};
+use calamus_proto::v1::{Consistency, ListTreesRequest, ReadPoint};
 use tokio::time::{sleep, timeout};
 
+use crate::client::{Client, ReadFrom};
 use crate::discovery::Discovery;
 use crate::known::Left;
 
@@ -16,6 +17,22 @@ const SOON: Duration = Duration::from_millis(500);
 /// How old the knowledge of an idle client may get. Nodes may move, one after the other: a client that sleeps over all of it would
 /// find none of them again.
 const IDLE_FRESH_FOR: Duration = Duration::from_secs(60);
+
+/// A node whose local reads may be older than this has fallen behind.
+const BEHIND: Duration = Duration::from_secs(3);
+
+impl Client {
+    /// Lets later reads leave a node that has answered with old data, unless the caller asks for this node alone.
+    pub(crate) fn leave_if_behind(&self, address: &str, point: Option<&ReadPoint>) {
+        if point.is_some_and(|point| Duration::from_micros(point.age_micros) > BEHIND) {
+            let is_named =
+                self.options().read_from == ReadFrom::Endpoints && self.discovery().known().seeds() == [address];
+            if !is_named {
+                self.discovery().leave(address, Left::ByReads);
+            }
+        }
+    }
+}
 
 impl Discovery {
     /// Calls pass over this node until it has answered one again. It is asked now and then, beside all calls.

@@ -174,6 +174,14 @@ impl Client {
         self.discovery.topology()
     }
 
+    /// The known addresses at which another cluster answers, in words; `None` if there is none. Nothing is sent to them.
+    ///
+    /// Without a topology file, a client belongs to the cluster that most of its addresses answer for, or else the first.
+    #[must_use]
+    pub fn other_clusters(&self) -> Option<String> {
+        self.discovery().known().strangers()
+    }
+
     /// Status of the cluster, and changes to it.
     pub fn cluster(&self) -> Cluster {
         Cluster::new(self.clone())
@@ -260,7 +268,11 @@ impl Client {
         let request = GetRequest { tree, key, consistency, at_least: Some(at_least) };
         let call = |node: Node, _| {
             let request = request.clone();
-            async move { node.kv().get(node.ours(request)).await.map(tonic::Response::into_inner) }
+            async move {
+                let got = node.kv().get(node.ours(request)).await?.into_inner();
+                self.leave_if_behind(&node.address, got.read_point.as_ref());
+                Ok(got)
+            }
         };
         self.read(call).await
     }

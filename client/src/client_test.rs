@@ -297,7 +297,7 @@ async fn a_node_of_another_cluster_is_left_aside() {
     let stranger = Fake::start();
     lead(std::slice::from_ref(&stranger), 0, 99, "cluster-2");
     let seeds = [fakes[0].address.clone(), stranger.address.clone()];
-    // Whichever answers first says which cluster this is; every transaction then goes to that one.
+    // Every transaction goes to the cluster that the client has chosen.
     let client = Client::connect(seeds, options()).await.unwrap();
     let ours = client.topology().cluster_id;
     for _ in 0..5 {

@@ -1,14 +1,16 @@
 //! Deleting a range of any size: in parts, each a transaction of its own, so that others need not wait for it.
+//!
+//! A part is sent again only within a session. Otherwise a late copy could delete what was written after the delete had ended.
 
-use calamus_proto::v1::Range;
 use calamus_proto::v1::operation_result::Kind;
+use calamus_proto::v1::{Range, SplitRequest, SplitResponse};
+use tonic::Code;
 
 use crate::client::Client;
+use crate::nodes::Node;
 use crate::outcome::TxnError;
+use crate::session::Session;
 use crate::txn::Txn;
-
-/// The most keys of a part. The leader makes it smaller where they take many bytes.
-const KEYS_PER_PART: u64 = 100_000;
 
 /// A delete of a range, in parts. Made by [`Client::delete_range`]; deletes nothing before it is asked for a part.
 #[derive(Clone, Debug)]
@@ -16,6 +18,7 @@ pub struct RangeDelete {
     client: Client,
     tree: String,
     rest: Option<Range>,
+    session: Option<Session>,
     deleted: u64,
     parts: u32,
     txn_id: u64,
@@ -38,7 +41,17 @@ impl Client {
     pub fn delete_range(&self, tree: impl Into<String>, range: Range) -> RangeDelete {
         let (client, tree) = (self.clone(), tree.into());
         let (deleted, parts, txn_id, attempts, unknown_attempts) = (0, 0, 0, 0, 0);
-        RangeDelete { client, tree, rest: Some(range), deleted, parts, txn_id, attempts, unknown_attempts }
+        RangeDelete {
+            client,
+            tree,
+            rest: Some(range),
+            session: None,
+            deleted,
+            parts,
+            txn_id,
+            attempts,
+            unknown_attempts,
+        }
     }
 }
 
@@ -46,24 +59,46 @@ impl RangeDelete {
     /// Deletes the next part. `false` if there was nothing left to do. The deadline of a call holds for each part.
     ///
     /// # Errors
-    /// As [`Client::txn`]. Called again, it goes on with the same part; so does a new delete of [`Self::rest`]. An outcome
-    /// that is unknown does no harm: what is deleted need not be deleted again.
+    /// As [`Client::txn`]. Called again, it goes on with the same part; so does a new delete of [`Self::rest`].
     pub async fn next_part(&mut self) -> Result<bool, TxnError> {
         let Some(range) = self.rest.clone() else { return Ok(false) };
-        let part = Txn::new().delete_range_part(&self.tree, range, KEYS_PER_PART).idempotent();
-        let done = self.client.txn(part).await?;
+        let SplitResponse { first, rest } = self.split(range.clone()).await?;
+        if self.parts == 0 && rest.is_some() && self.session.is_none() {
+            // A cluster that is short of space opens no session, and needs the delete all the more.
+            self.session = self.client.session().await.ok();
+        }
+        let part = Txn::new().delete_range(&self.tree, first.unwrap_or(range));
+        let done = match &self.session {
+            Some(session) => session.txn(part).await?,
+            None => self.client.txn(part).await?,
+        };
         self.parts += 1;
         self.attempts += done.attempts;
         self.unknown_attempts += done.unknown_attempts;
         self.txn_id = self.txn_id.max(done.txn_id);
-        self.rest = match done.results.into_iter().next().and_then(|result| result.kind) {
-            Some(Kind::DeleteRange(result)) => {
-                self.deleted += result.deleted;
-                result.rest
-            }
-            _ => None,
-        };
+        if let Some(Kind::DeleteRange(result)) = done.results.into_iter().next().and_then(|result| result.kind) {
+            self.deleted += result.deleted;
+        }
+        self.rest = rest;
+        if let Some(session) = self.session.take_if(|_| self.rest.is_none()) {
+            // One that cannot be closed expires.
+            let _ = session.close().await;
+        }
         Ok(true)
+    }
+
+    async fn split(&self, range: Range) -> Result<SplitResponse, TxnError> {
+        let call = |node: Node, _| {
+            let request = SplitRequest { tree: self.tree.clone(), range: Some(range.clone()) };
+            async move {
+                match node.ranges().split(node.ours(request)).await {
+                    // A node of version 0.1.0: the range goes at once.
+                    Err(status) if status.code() == Code::Unimplemented => Ok(SplitResponse::default()),
+                    answer => answer.map(tonic::Response::into_inner),
+                }
+            }
+        };
+        self.client.read_patiently(call).await.map_err(|error| TxnError::NotCommitted(error.0))
     }
 
     /// Deletes all that is left. Returns how many keys were deleted, by all parts.

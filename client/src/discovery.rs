@@ -30,6 +30,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a new client waits for the list of members: one that stands still holds it up. The list comes later then.
 const MEMBERS_PATIENCE: Duration = Duration::from_millis(300);
+/// How long a new client waits for the other given addresses once one has answered.
+const SEEDS_PATIENCE: Duration = Duration::from_millis(100);
 /// How old the knowledge of who leads may get while nothing fails (after a transfer the old leader forwards: slower, not wrong).
 const FRESH_FOR: Duration = Duration::from_secs(5);
 /// How long a new client looks for the cluster of its topology file while another one answers.
@@ -118,7 +120,10 @@ impl Discovery {
         let begun = Instant::now();
         let mut rng = rand::rngs::SmallRng::from_os_rng();
         for failures in 1.. {
-            let tried = self.refresh().await;
+            let tried = match self.survey().await {
+                Some(silent) => silent,
+                None => self.refresh().await,
+            };
             if self.known().confirmed {
                 return Ok(());
             }
@@ -132,6 +137,50 @@ impl Discovery {
             sleep(wait).await;
         }
         unreachable!("the loop only ends by returning")
+    }
+
+    /// Decides which cluster this is where several addresses are given and no file says it: that of most of them, or else of
+    /// the first. It must not depend on which node is fastest. Calls leave the nodes that do not work. If none answers, returns why.
+    async fn survey(self: &Arc<Self>) -> Option<Vec<String>> {
+        let addresses = self.known().addresses(true);
+        if self.known().seeds().len() < 2 {
+            return None;
+        }
+        let mut probes: FuturesUnordered<_> = addresses.iter().map(|address| self.probe(address.clone())).collect();
+        let (mut answers, mut silent, mut end) = (Vec::new(), Vec::new(), Instant::now() + 2 * PROBE_TIMEOUT);
+        while let Ok(Some((address, answer))) = timeout_at(end, probes.next()).await {
+            match answer {
+                Ok(status) => {
+                    end = end.min(Instant::now() + SEEDS_PATIENCE);
+                    answers.push((address, status));
+                }
+                Err(why) => silent.push(format!("{address}: {why}")),
+            }
+        }
+        if answers.is_empty() {
+            self.look_up_names().await;
+            return Some(silent);
+        }
+        let ids: Vec<String> = answers.iter().map(|(_, status)| status.cluster_id.clone()).collect();
+        answers.sort_by_key(|(address, status)| {
+            let others = ids.iter().filter(|id| **id != status.cluster_id).count();
+            (others, addresses.iter().position(|given| given == address))
+        });
+        for (address, status) in answers {
+            let works = status.working != Some(false) && !status.leader_address.is_empty();
+            match self.learn(&address, status) {
+                Ok(_) if works => {}
+                Ok(_) => self.leave(&address, Left::ByReads),
+                Err(why) => tracing::warn!(address, why, "an address is left aside"),
+            }
+        }
+        None
+    }
+
+    async fn look_up_names(&self) {
+        let seeds = self.known().seeds().to_vec();
+        let found = names::behind(&seeds).await;
+        self.known().take_behind_names(found);
     }
 
     fn file_of_another_cluster(&self, begun: Instant) -> Option<TopologyError> {
@@ -234,9 +283,7 @@ impl Discovery {
             known.members_known
         };
         if answered.is_none() {
-            let seeds = self.known().seeds().to_vec();
-            let found = names::behind(&seeds).await;
-            self.known().take_behind_names(found);
+            self.look_up_names().await;
         }
         if let Some(address) = answered {
             let discovery = self.clone();

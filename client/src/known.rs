@@ -243,6 +243,9 @@ impl Known {
                 let this = KnownNode { name: status.name, address: address.to_owned(), voter: status.voter };
                 self.topology = Topology::new(status.cluster_id, vec![this], None);
                 self.members_known = false;
+            } else if !self.confirmed && self.topology.nodes.iter().all(|node| node.address != status.address) {
+                // The file is out of date.
+                self.members_known = false;
             }
             self.confirmed = true;
         }

@@ -57,6 +57,8 @@
 //! # }
 //! ```
 
+#![allow(clippy::result_large_err, reason = "a refusal is made once for a failed call over the network")]
+
 mod beside;
 mod calls;
 mod client;

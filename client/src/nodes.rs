@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
+use calamus_proto::v1::ranges_client::RangesClient;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::{CLUSTER_METADATA, MAX_MESSAGE_BYTES};
 use futures::FutureExt;
@@ -59,6 +60,10 @@ fn kv(channel: Channel) -> KvClient<Channel> {
 impl Node {
     pub fn kv(&self) -> KvClient<Channel> {
         kv(self.channel.clone())
+    }
+
+    pub fn ranges(&self) -> RangesClient<Channel> {
+        RangesClient::new(self.channel.clone())
     }
 
     pub fn cluster(&self) -> ClusterClient<Channel> {

@@ -220,3 +220,32 @@ async fn a_cluster_whose_own_addresses_lead_nowhere_is_used_by_those_that_were_g
     }
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
 }
+
+#[tokio::test]
+async fn the_topology_file_has_the_new_addresses_once_the_client_is_connected() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("topology");
+    let (mut old, new) = (cluster(1), cluster(1));
+    drop(connect(&old, Options { topology_file: Some(path.clone()), ..options() }).await);
+    old[0].end();
+    let _client = connect(&new, Options { topology_file: Some(path.clone()), ..options() }).await;
+    assert_eq!(Topology::load(&path).unwrap().unwrap().nodes[0].address, new[0].address);
+}
+
+#[tokio::test]
+async fn reads_pass_over_a_node_that_does_not_work_or_lags_unless_it_alone_is_named() {
+    let fakes = cluster(3);
+    let old = ReadPoint { age_micros: 10_000_000, ..ReadPoint::default() };
+    for (named, asked) in [(&fakes[..], "n2"), (&fakes[..1], "n1")] {
+        let client = connect(named, options()).await;
+        client.leave_if_behind(&fakes[0].address, Some(&old));
+        assert_eq!(node_of_read(&client).await, asked);
+    }
+    fakes[0].script.lock().unwrap().status.working = Some(false);
+    assert_eq!(node_of_read(&connect(&fakes[..1], options()).await).await, "n1");
+    // A new client waits only briefly for each node's status, so a busy machine may need another try.
+    let begun = Instant::now();
+    while node_of_read(&connect(&fakes, options()).await).await != "n2" {
+        assert!(begun.elapsed() < Duration::from_secs(9), "new clients stay with it");
+    }
+}

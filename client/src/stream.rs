@@ -80,6 +80,7 @@ impl Client {
             }
         };
         let (address, first, chunks, running) = self.read(begin).await?;
+        self.leave_if_behind(&address, first.read_point.as_ref());
         let read_point = first.read_point.clone().unwrap_or_default();
         let gap = self.options().attempt_timeout;
         let first = futures::stream::iter(first.entries.into_iter().map(Ok));

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use calamus_engine::Shortage;
 use calamus_engine::damage::Damage;
 use calamus_engine::ids::LogId;
 use calamus_proto::v1::{Aim, NodeStatus, Position, Role, Seeding};
@@ -28,8 +29,13 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
     let metrics = core.metrics();
     let membership = metrics.membership_config.membership();
     let id = identity.raft_id.0;
-    let leader = replica.leader();
+    let hangs = counters.pending_sync_age.is_some_and(|age| age > core.config.election_timeout.end * 2);
+    let waits_for = counters.waits_for.map(Shortage::words).or(hangs.then_some("its disk: a sync hangs"));
+    // A core that waits for the disk shows itself elected long after another node has taken over.
+    let deposed = waits_for.is_some() && matches!(core.standing(), Standing::Elected { .. }) && !core.leads_a_quorum();
+    let leader = replica.leader().filter(|_| !deposed);
     let role = match (membership.get_node(&id), core.standing(), metrics.state) {
+        _ if deposed => Role::Follower,
         (_, Standing::Elected { .. }, _) => Role::Leader,
         (None, _, _) => Role::Outside,
         _ if core.was_removed() => Role::Outside,
@@ -39,7 +45,7 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
     };
     let damaged = engine.damaged();
     let stopped = counters.failed.is_some() || matches!(core.standing(), Standing::Stopped { .. });
-    let working = !stopped && !counters.starved && !core.was_removed() && replica.seeding_progress().is_none();
+    let working = !stopped && waits_for.is_none() && !core.was_removed() && replica.seeding_progress().is_none();
     NodeStatus {
         name: identity.name,
         raft_id: id,
@@ -67,7 +73,7 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
         generation: counters.generation.0,
         voter: membership.voter_ids().any(|voter| voter == id) && !core.was_removed(),
         unreachable: false,
-        state: words(replica, role, counters.failed, counters.starved, &damaged),
+        state: words(replica, role, counters.failed, waits_for, &damaged),
         void_records: counters.void_records,
         free_disk_bytes: counters.space.free_bytes.unwrap_or(0),
         space_level: counters.space.level.words().to_owned(),
@@ -105,7 +111,7 @@ fn seconds(time: SystemTime) -> Option<u64> {
     time.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
 
-fn words(replica: &Replica, role: Role, failed: Option<String>, starved: bool, damaged: &[Damage]) -> String {
+fn words(replica: &Replica, role: Role, failed: Option<String>, waits_for: Option<&str>, damaged: &[Damage]) -> String {
     if let Some(why) = failed {
         return format!("stopped: {why}");
     }
@@ -115,8 +121,8 @@ fn words(replica: &Replica, role: Role, failed: Option<String>, starved: bool, d
     if replica.core().was_removed() {
         return removal::text(replica.engine().identity().raft_id);
     }
-    if starved {
-        return "waits for space on its disk".to_owned();
+    if let Some(what) = waits_for {
+        return format!("waits for {what}");
     }
     if let Some((received, total)) = replica.seeding_progress() {
         let from = replica.seeding_source().unwrap_or_else(|| "nobody yet".to_owned());

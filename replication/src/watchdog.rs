@@ -55,9 +55,19 @@ enum Step {
 #[derive(Debug, Default)]
 struct Watchdog {
     since: Option<Instant>,
+    /// When the journal was last seen waiting for space, files or memory.
+    starved_at: Option<Instant>,
 }
 
 impl Watchdog {
+    /// How long the disk has had the oldest write. The time for which the journal was starved does not count.
+    fn sync_age(&mut self, now: Instant, queued_for: Option<Duration>, starved: bool) -> Option<Duration> {
+        if starved {
+            self.starved_at = Some(now);
+        }
+        queued_for.map(|age| self.starved_at.map_or(age, |at| age.min(now - at)))
+    }
+
     fn step(&mut self, now: Instant, pending: Option<Duration>, leads: bool, election: Duration) -> Step {
         let hangs = pending.is_some_and(|age| age > election);
         if pending.is_some_and(|age| age > election * GIVE_UP_AFTER) {
@@ -93,7 +103,9 @@ impl Room {
             return;
         }
         let Some(to) = core.successor_with_room() else { return };
-        tracing::warn!("this node is short of space and another voter is not: it hands leadership over");
+        tracing::warn!(
+            "this node is short of space, files or memory, and another voter is not: it hands leadership over"
+        );
         self.tried = Some(Instant::now());
         hand_over(core, to, election);
     }
@@ -125,11 +137,10 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             return;
         }
         let leads = core.leads_a_quorum();
-        if leads && status.space.level != SpaceLevel::Normal {
+        if leads && (status.starved || status.space.level != SpaceLevel::Normal) {
             room.move_leadership(&core, election);
         }
-        // A journal that waits for space has no sync under way, however old what it has to write is.
-        let pending = status.pending_sync_age.filter(|_| !status.starved);
+        let pending = watchdog.sync_age(Instant::now(), status.pending_sync_age, status.starved);
         match watchdog.step(Instant::now(), pending, leads, election) {
             Step::Nothing => {}
             Step::Recovered => {
@@ -163,7 +174,7 @@ async fn give_up(core: &Core, election: Duration, why: &str) {
     {
         tracing::warn!(error, "leadership did not move");
     }
-    core.shutdown(&format!("storage has failed: {why}. Local reads only, until the node is started again")).await;
+    core.shutdown(&format!("storage has failed: {why}. Local reads only, until the node has started again")).await;
 }
 
 #[cfg(test)]
@@ -194,6 +205,14 @@ mod tests {
         assert_eq!(dog.step(start, pending(900), true, ELECTION), Step::HandOver);
         assert_eq!(dog.step(start, pending(1), true, ELECTION), Step::Recovered);
         assert_eq!(dog.step(start, pending(1), true, ELECTION), Step::Nothing);
+    }
+
+    #[test]
+    fn a_long_shortage_that_has_just_ended_is_no_hung_sync() {
+        let (mut dog, start) = (Watchdog::default(), Instant::now());
+        assert_eq!(dog.sync_age(start, pending(900), false), pending(900));
+        assert_eq!(dog.sync_age(start, pending(60_000), true), pending(0));
+        assert_eq!(dog.sync_age(start + ELECTION / 10, pending(60_050), false), pending(50));
     }
 
     #[test]

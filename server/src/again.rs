@@ -111,9 +111,9 @@ pub fn of_this_node(config: &NodeConfig) -> NodeConfig {
         listen: None,
         advertise: None,
         bootstrap: false,
-        join: config.join.clone(),
         join_as: None,
-        directory_was_moved: false,
+        // The flag is for one start, the variable for all.
+        directory_was_moved: config.directory_was_moved && std::env::var_os("CALAMUS_DIRECTORY_WAS_MOVED").is_some(),
         ..config.clone()
     }
 }

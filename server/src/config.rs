@@ -65,8 +65,11 @@ pub struct NodeConfig {
     /// Where a node of the cluster is; several, if said several times or with commas. First start: join that cluster; a node whose
     /// directory was lost comes back so, under its old name. Later starts: look for the other nodes there too, which is needed
     /// once when all nodes have new addresses.
-    #[arg(long, env = "CALAMUS_JOIN", value_name = "HOST:PORT")]
-    pub join: Vec<Hosts>,
+    #[arg(id = "join", long = "join", env = "CALAMUS_JOIN", value_name = "HOST:PORT")]
+    pub join_lists: Vec<Hosts>,
+    /// A node to join, for a program that sets it itself. [`Self::hosts`] has it before those of `--join`.
+    #[arg(skip)]
+    pub join: Option<Endpoint>,
     /// First start with --join: what this node is to be. A voter is a learner until it has caught up; a learner stays one until
     /// `calamus cluster promote`; an observer never votes. By default what the node of the same name was that it replaces, or
     /// else a voter.
@@ -146,8 +149,7 @@ pub struct NodeConfig {
 pub fn without_empty_variables(command: Command) -> Command {
     let is_empty =
         |arg: &Arg| arg.get_env().is_some_and(|name| std::env::var_os(name).is_some_and(|value| value.is_empty()));
-    let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg });
-    command.mut_subcommands(without_empty_variables)
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
 }
 
 fn default_workers() -> u8 {
@@ -172,7 +174,7 @@ impl NodeConfig {
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
         let mut hosts: Vec<String> = Vec::new();
-        for host in self.join.iter().flat_map(|hosts| &hosts.0).map(ToString::to_string) {
+        for host in self.join.iter().chain(self.join_lists.iter().flat_map(|hosts| &hosts.0)).map(ToString::to_string) {
             if !hosts.contains(&host) {
                 hosts.push(host);
             }

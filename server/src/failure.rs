@@ -30,9 +30,9 @@ impl From<Exit> for ExitCode {
 pub struct Failure {
     /// The exit code.
     pub exit: Exit,
-    what: String,
-    why: String,
-    next: String,
+    pub(crate) what: String,
+    pub(crate) why: String,
+    pub(crate) next: String,
 }
 
 impl Failure {

@@ -15,13 +15,14 @@
 //! | a second one of them | exit at once, as if the power failed |
 //! | SIGHUP, SIGUSR2 | nothing: there is nothing to read again |
 
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_engine::Engine;
-use calamus_engine::env::Disk;
-use calamus_proto::v1::{AddRequest, Aim};
+use calamus_engine::env::{Disk, file_system_limits};
+use calamus_proto::v1::{AddRequest, Aim, TransferRequest};
 use calamus_replication::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
 use tokio::signal::unix::{Signal, SignalKind};
@@ -48,6 +49,8 @@ pub const PID_FILE: &str = "pid";
 
 /// So often a node that is not ready yet says so.
 const READY_LIMIT: Duration = Duration::from_secs(10);
+/// The least time between two hand-overs for want of files: all nodes may be short of them.
+const HAND_OVER_AGAIN: Duration = Duration::from_secs(10);
 /// How long a backup may take to save what it has read, when the node ends.
 const BACKUP_LIMIT: Duration = Duration::from_secs(2);
 /// How long connections may take to end after the node has stopped.
@@ -112,6 +115,9 @@ async fn run_node(config: &NodeConfig, door: disk::Door, ends: &mut Ends) -> Res
         _ = ends.next() => return Ok(()),
     };
     let Opened { disk, engine, listening, first_start } = opened;
+    if let Some(limits) = file_system_limits(&config.dir) {
+        warn!("{limits}");
+    }
     let identity = engine.identity();
     small_file::write(&*disk, &config.dir, PID_FILE, format!("{}\n", std::process::id()).as_bytes())
         .map_err(|error| Failure::new("cannot write the file `pid`", error, "check the disk of --dir"))?;
@@ -124,7 +130,8 @@ async fn run_node(config: &NodeConfig, door: disk::Door, ends: &mut Ends) -> Res
         .await
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
     let (stop, stopped) = watch::channel(false);
-    let incoming = Connections::new(files).accept(listener(listening.socket)?);
+    let connections = Connections::new(files);
+    let incoming = connections.clone().accept(listener(listening.socket)?);
     let server = tokio::spawn(
         Server::builder()
             .tcp_nodelay(true)
@@ -148,6 +155,7 @@ async fn run_node(config: &NodeConfig, door: disk::Door, ends: &mut Ends) -> Res
         tokio::select! {
             became = member.run() => became,
             never = schedule::keep(&node, &settings.backup, &targets, &runs) => match never {},
+            never = lead_only_while_reachable(&node, &connections) => match never {},
             never = hold::keep(holds) => match never {},
             never = clock::keep(&node) => match never {},
             hand_over = ends.next() => {
@@ -189,6 +197,18 @@ async fn start_node(engine: Engine, config: &NodeConfig) -> Result<Node, Failure
         };
         Failure::new("cannot start the consensus of this node", error, next)
     })
+}
+
+/// A leader that accepts no connections hands over: its heartbeats would keep it in office while no write reaches it.
+async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
+    loop {
+        connections.unable_to_accept().await;
+        if matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1 {
+            let error = node.transfer(TransferRequest::default()).await.err().map(|error| error.to_string());
+            warn!(error, "this node cannot accept connections: it hands leadership over");
+            tokio::time::sleep(HAND_OVER_AGAIN).await;
+        }
+    }
 }
 
 fn listener(socket: std::net::TcpListener) -> Result<tokio::net::TcpListener, Failure> {

@@ -3,6 +3,7 @@
 
 mod common;
 mod machine;
+mod notices;
 
 use std::path::Path;
 

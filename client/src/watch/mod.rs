@@ -90,6 +90,9 @@ pub enum WatchEvent {
     Progress(ReadPoint),
 }
 
+/// A node that is silent, or has not heard of a quorum, for so long is a reason to look what the watch waits for.
+const STALE: Duration = Duration::from_secs(1);
+
 /// A stream from one node.
 struct Connected {
     address: String,
@@ -274,7 +277,18 @@ impl Watch {
         // Two heartbeats may be late, on a machine that is slow.
         let heartbeat = if self.options.heartbeat.is_zero() { Duration::from_secs(2) } else { self.options.heartbeat };
         let gap = heartbeat.min(LONGEST) * 2 + self.client.options().attempt_timeout;
-        let message = match timeout(gap, connected.messages.message()).await {
+        let discovery = self.client.discovery();
+        let look_why = || {
+            let discovery = discovery.clone();
+            tokio::spawn(async move { discovery.look(false).await });
+        };
+        let late = (heartbeat.min(LONGEST) * 3 / 2).max(STALE).min(gap);
+        let mut message = timeout(late, connected.messages.message()).await;
+        if message.is_err() {
+            look_why();
+            message = timeout(gap - late, connected.messages.message()).await;
+        }
+        let message = match message {
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => return Err(lost(&connected.address, "the stream ended without a word")),
             Ok(Err(status)) => return Err(Broken::Refusal(Refusal::of(&status, &connected.address))),
@@ -286,7 +300,12 @@ impl Watch {
                 self.stand.begin(begin.position.unwrap_or_default()).map(Some)
             }
             Some(Event::Transaction(part)) => self.stand.transaction(part),
-            Some(Event::Progress(progress)) => self.stand.progress(progress).map(Some),
+            Some(Event::Progress(progress)) => {
+                if progress.read_point.as_ref().is_some_and(|point| Duration::from_micros(point.age_micros) > STALE) {
+                    look_why();
+                }
+                self.stand.progress(progress).map(Some)
+            }
             Some(Event::End(end)) => return Err(self.ended(end)),
             // Of a later version: what it means is not known, and nothing may be passed over.
             None => return Err(lost(&connected.address, "it said something that this version does not know")),

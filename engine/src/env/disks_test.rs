@@ -395,3 +395,9 @@ fn writes_of_whole_blocks_are_seen_by_readers() {
         writer.sync_data().expect("sync");
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_file_system_that_does_not_count_its_space_is_not_called_full() {
+    assert!(RealDisk::new().free_bytes(Path::new("/proc")).is_err());
+}

@@ -153,6 +153,10 @@ impl Disk for RealDisk {
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
         let stat = retry_on_intr(|| rustix::fs::statvfs(path))
             .map_err(|error| StorageError::io(path, 0, "statvfs", &error.into()))?;
+        if stat.f_blocks == 0 {
+            // ramfs, a tmpfs without a size and some FUSE file systems do not count: they are not full.
+            return Err(StorageError::io(path, 0, "statvfs", &std::io::ErrorKind::Unsupported.into()));
+        }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 }

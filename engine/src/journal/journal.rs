@@ -405,6 +405,12 @@ impl Journal {
         self.shared().state.lock().bytes_behind(last)
     }
 
+    /// Whether what was appended waits for space, files or memory.
+    #[must_use]
+    pub fn is_starved(&self) -> bool {
+        self.waits_for().is_some()
+    }
+
     /// What the machine is short of, if what was appended waits for that.
     #[must_use]
     pub fn waits_for(&self) -> Option<Shortage> {

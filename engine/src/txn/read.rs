@@ -120,9 +120,10 @@ impl ReadTxn {
         values: bool,
     ) -> Result<(u64, Option<Vec<u8>>), ReadError> {
         const PAGES: u64 = 4096;
+        const KEYS: u64 = 100_000;
         let Some(state) = self.tree(tree)? else { return Ok((0, None)) };
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
-        let part = btree::first_part(self, &state, Bound::Included(start), end, u64::MAX, PAGES)?;
+        let part = btree::first_part(self, &state, Bound::Included(start), end, KEYS, PAGES)?;
         for (first, count) in part.runs.iter().filter(|_| values) {
             for number in first.0..first.0.saturating_add(*count) {
                 self.store.checksum_at(PageNumber(number), self.txn_id())?;

@@ -74,10 +74,11 @@ impl KeyRange {
         (start, self.end().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
-    /// The part of the range from this key on, as a message.
+    /// The parts of the range before `key` and from it on, as messages. `key` must be after the start.
     #[must_use]
-    pub fn rest_from(&self, start: Vec<u8>) -> Range {
-        Range { start: start.into(), end: self.end.clone().unwrap_or_default(), prefix: Bytes::new() }
+    pub fn split_at(&self, key: Bytes) -> (Range, Range) {
+        let between = |start, end| Range { start, end, prefix: Bytes::new() };
+        (between(self.start.clone(), key.clone()), between(key, self.end.clone().unwrap_or_default()))
     }
 
     /// Whether no key lies in the range, whatever the tree.

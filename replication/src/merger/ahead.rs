@@ -22,7 +22,7 @@ const SMALL_TREE_PAGES: u64 = 1024;
 /// Reads what the request deletes, if that may be much.
 ///
 /// # Errors
-/// When it deletes more than one transaction may, or when reading takes longer than `limit`. Nothing is changed.
+/// When it certainly deletes more than one transaction may, or when reading takes longer than `limit`. Nothing is changed.
 pub(super) async fn read_ahead(engine: &Engine, request: &TxnRequest, limit: Duration) -> Result<(), TxnError> {
     let deletes = large_deletes(engine, request);
     if deletes.is_empty() {
@@ -31,15 +31,16 @@ pub(super) async fn read_ahead(engine: &Engine, request: &TxnRequest, limit: Dur
     let (engine, end) = (engine.clone(), Instant::now() + limit);
     let read = move || deletes.iter().try_for_each(|(tree, range)| read_range(&engine, tree, range, end, limit));
     // A thread that broke off has reported its panic; the batch reads what it needs.
-    tokio::task::spawn_blocking(read).await.unwrap_or(Ok(()))
+    let read = tokio::task::spawn_blocking(read).await.unwrap_or(Ok(()));
+    // Only the batch knows which branch runs, and whether a session has an outcome already.
+    let runs_for_certain = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
+    if runs_for_certain { read } else { Ok(()) }
 }
 
 /// The ranges that the request deletes at once, of trees that are not small.
 fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange)> {
     let ranges = request.operations.iter().chain(&request.otherwise).filter_map(|operation| match &operation.kind {
-        Some(Kind::DeleteRange(delete)) if delete.limit == 0 => {
-            Some((&delete.tree, KeyRange::from_message(delete.range.as_ref()).ok()?))
-        }
+        Some(Kind::DeleteRange(delete)) => Some((&delete.tree, KeyRange::from_message(delete.range.as_ref()).ok()?)),
         Some(Kind::DropTree(drop)) => Some((&drop.tree, KeyRange::all())),
         _ => None,
     });
@@ -80,7 +81,7 @@ fn refused(word: &'static str, tree: &str, text: &str) -> TxnError {
         word,
         format!(
             "the transaction deletes too much of the tree {tree:?} at once: {text}; nothing was changed; delete it in parts, as \
-             `calamus del` does, or with `limit` in the request"
+             `calamus del` does, or by `Ranges.Split`"
         ),
     )
 }

@@ -22,7 +22,7 @@
 //! 5. **An answer that changes nothing** (failed guards, reads, an error found by looking at the state) proposes
 //!    nothing. It is sent when every staged frame it saw has committed, and a quorum round begun after the evaluation
 //!    has confirmed the term; one round serves all who wait. See `confirm`.
-//! 6. **Wall time never goes back**, nor does it when the leader changes: it goes on from the newest applied record.
+//! 6. **Wall time only dates records.** Sessions expire by the monotonic clock.
 //!
 //! 7. **Too large is said only of who is alone.** A transaction that does not fit behind others begins the next batch.
 //!    How large a record is shows when its batch ends: if it is too large then, nothing of it was proposed and nobody

@@ -174,3 +174,12 @@ async fn a_wrong_wall_clock_neither_ends_a_session_nor_keeps_one() {
         assert_eq!(rig.consensus.engine.applied().wall_time_micros, shown * 1_000_000);
     }
 }
+
+#[tokio::test]
+async fn a_full_session_still_runs_the_sequence_that_the_others_have_overtaken() {
+    let limits = SessionLimits { stored_bytes: 1, ..SessionLimits::default() };
+    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    rig.run(rig.count(2)).await.unwrap();
+    is(&rig.run(rig.count(3)).await.unwrap_err(), Outcome::NotCommitted, reason::SESSION_FULL);
+    assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 2);
+}

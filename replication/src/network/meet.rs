@@ -227,6 +227,8 @@ pub(crate) fn answer(core: &Core, request: wire::MeetRequest) -> Result<wire::Me
 pub(crate) async fn run(core: Core, lost: Lost) {
     let patience = core.config.election_timeout.end;
     let (mut pause, mut rounds) = (PAUSE, 0u32);
+    // A member may come up late at an address that the operator named, and know of no other.
+    let mut expects_more = core.peers.places.is_told();
     loop {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -234,9 +236,10 @@ pub(crate) async fn run(core: Core, lost: Lost) {
         }
         if core.leads_a_quorum() || lost.silent_for() < patience {
             core.peers.places.settled();
-            if core.peers.places.has_found() {
+            if expects_more || core.peers.places.has_found() {
                 // It may have gone back to where the membership says: then nothing new is ever committed of it.
-                look(&core.peers, &core.own_address).await;
+                let (reached, others) = look(&core.peers, &core.own_address).await;
+                expects_more &= reached < others;
                 pause = PAUSE_MOST;
             } else {
                 pause = PAUSE;

@@ -122,7 +122,8 @@ impl Sessions {
         }
         let limits = self.table.limits;
         let held = self.table.stored(copy.session).held_bytes(floor);
-        if held >= limits.stored_bytes {
+        // The lowest sequence always runs: only its answer lets the client release the others.
+        if held >= limits.stored_bytes && sequence > floor {
             let text = format!(
                 "the session has {held} bytes of answers of which its client has not said that they arrived, and {} are the \
                  limit; nothing was changed; answer lower sequences first",

@@ -2,9 +2,8 @@
 
 use std::future::Future;
 use std::io::{self, Write};
-use std::ops::Deref;
 
-use calamus_client::{Client, ConnectError, Options, Waiting, WaitingReason};
+use calamus_client::{Client, ConnectError, Options, ReadAs, Waiting, WaitingReason};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 
@@ -15,25 +14,23 @@ use crate::failure::{Exit, Failure};
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 /// The options of every command that talks to a cluster.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug)]
 pub struct ClientArgs {
-    #[command(flatten)]
-    pub endpoints: Endpoints,
+    /// Addresses of some nodes of the cluster.
+    pub endpoints: Vec<Endpoint>,
     /// Print JSON.
-    #[arg(long)]
     pub json: bool,
 }
 
-/// Where the cluster is: at least one address.
-#[derive(Clone, Debug)]
-pub struct Endpoints(Vec<Endpoint>);
-
-/// The option as clap takes it: each value is a list, which may end in a comma or a line end.
+/// The options as clap takes them: each `--endpoints` is a list, which may end in a comma or a line end.
 #[derive(Clone, Debug, Args)]
-struct EndpointLists {
+struct ClientFlags {
     /// Addresses of some nodes of the cluster, HOST:PORT, separated by commas; any one that answers is enough.
     #[arg(long, env = "CALAMUS_ENDPOINTS", value_parser = endpoint_list, default_value = DEFAULT_ENDPOINTS, value_name = "A,B,C")]
     endpoints: Vec<EndpointList>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// An alias, since clap takes a `Vec` of a `Vec` for something else.
@@ -48,31 +45,24 @@ fn endpoint_list(text: &str) -> Result<EndpointList, String> {
     }
 }
 
-impl Deref for Endpoints {
-    type Target = [Endpoint];
-
-    fn deref(&self) -> &[Endpoint] {
-        &self.0
-    }
-}
-
-impl Args for Endpoints {
+impl Args for ClientArgs {
     fn augment_args(command: Command) -> Command {
-        EndpointLists::augment_args(command)
+        ClientFlags::augment_args(command)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        EndpointLists::augment_args_for_update(command)
+        ClientFlags::augment_args_for_update(command)
     }
 }
 
-impl FromArgMatches for Endpoints {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Endpoints, clap::Error> {
-        Ok(Endpoints(EndpointLists::from_arg_matches(matches)?.endpoints.concat()))
+impl FromArgMatches for ClientArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<ClientArgs, clap::Error> {
+        let ClientFlags { endpoints, json } = ClientFlags::from_arg_matches(matches)?;
+        Ok(ClientArgs { endpoints: endpoints.concat(), json })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Endpoints::from_arg_matches(matches)?;
+        *self = ClientArgs::from_arg_matches(matches)?;
         Ok(())
     }
 }
@@ -94,9 +84,18 @@ impl ClientArgs {
     /// Finds the cluster. While this or a later call waits for it, stderr says why.
     ///
     /// # Errors
-    /// When no node answers in time, or only those of another cluster than the topology file's.
-    pub async fn connect(&self, options: Options) -> Result<Client, ConnectError> {
-        Client::connect_and_tell(self.endpoints.iter().map(Endpoint::as_str), options, say_waiting).await
+    /// When no node answers in time, or only those of another cluster than the topology file's; when the endpoints are of
+    /// several clusters, and no topology file says which is meant.
+    pub async fn connect(&self, options: Options) -> Result<Client, Failure> {
+        let new_file = options.topology_file.clone().filter(|file| !file.exists());
+        let is_decided = options.topology_file.is_some() && new_file.is_none();
+        let client = Client::connect_and_tell(self.endpoints.iter().map(Endpoint::as_str), options, say_waiting).await;
+        let client = client.map_err(|error| not_connected(&error))?;
+        let Some(others) = client.other_clusters().filter(|_| !is_decided) else { return Ok(client) };
+        // It would decide the next attempt.
+        let _ = new_file.map(std::fs::remove_file);
+        let why = format!("{others}, and the rest to cluster {}; nothing was sent", client.topology().cluster_id);
+        Err(Failure::new("the endpoints are of more than one cluster", why, "name only nodes of the one that you mean"))
     }
 
     /// With `--json`, also a failure is a document on stdout.
@@ -109,7 +108,7 @@ impl ClientArgs {
 }
 
 /// The cluster was not found.
-pub fn not_connected(error: &ConnectError) -> Failure {
+fn not_connected(error: &ConnectError) -> Failure {
     let next = match error {
         ConnectError::Topology(_) => {
             "name another file with --topology, or the nodes of that cluster with --endpoints HOST:PORT"
@@ -126,14 +125,27 @@ fn say_waiting(waiting: &Waiting) {
             "start a node (`calamus dev`), or name one that runs with --endpoints HOST:PORT; this command continues then"
         }
         WaitingReason::NoQuorum => {
-            "start the missing nodes; this command continues by itself when enough of them are back"
+            "start the missing nodes (with --join, if all have new addresses); this command continues by itself when enough of them are back"
         }
         WaitingReason::NoLeader => "`calamus cluster status` shows the nodes; this command continues when one leads",
         _ => "",
     };
+    waits_for(waiting, next);
+}
+
+/// Says on stderr what a command waits for, and what to do if `next` is not empty.
+pub(super) fn waits_for(what: impl std::fmt::Display, next: &str) {
     let next = if next.is_empty() { String::new() } else { format!("\n  next: {next}") };
     // Where no one takes it, the command itself is not at fault.
-    let _ = writeln!(io::stderr(), "calamus: waiting: {waiting}{next}");
+    let _ = writeln!(io::stderr(), "calamus: waiting: {what}{next}");
+}
+
+/// Says on stderr if a transaction is in the future, which is mostly a typing error or a number of another cluster.
+pub(super) async fn say_if_not_there_yet(client: Client, txn_id: u64, advice: &'static str) {
+    let newest = client.trees(ReadAs::default(), false).await.ok().and_then(|answer| answer.read_point);
+    if let Some(newest) = newest.map(|newest| newest.txn_id).filter(|newest| *newest < txn_id) {
+        let _ = writeln!(io::stderr(), "calamus: txn {txn_id} is not there yet, the newest is {newest}: {advice}");
+    }
 }
 
 /// Writes what was found to stdout; the exit code is then `exit`. A reader that is gone (`| head`) changes nothing about it.

@@ -21,7 +21,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::disk::Door;
 pub use crate::endpoint::Endpoint;
@@ -65,7 +65,14 @@ enum Command {
 /// Parses the arguments of the process, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     // clap ends the process itself for `--help` (0) and for a malformed line (2).
-    let cli = Cli::parse();
+    let matches = Cli::command()
+        .mut_subcommands(|command| match command.get_name() {
+            // Not for clients: an empty list of endpoints must not lead to the default cluster.
+            "serve" => crate::config::without_empty_variables(command),
+            _ => command,
+        })
+        .get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let exit = match run(cli.command) {
         Ok(exit) => exit,
         Err(failure) => {

@@ -23,7 +23,7 @@ use super::common::print;
 use super::{Endpoint, Exit, Failure, backup};
 use crate::backup::place::PlaceUrl;
 use crate::config::node_name;
-use crate::startup::first_start::FirstStart;
+use crate::startup::refill;
 
 /// Restores a backup into a directory, as the first node of a new cluster: `calamus serve --dir DIR` starts it, and others
 /// join it. The directory is what it was before until the restored state has been verified. Exit code 4: the backups cannot
@@ -90,8 +90,9 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
     let restored = backups.restore(&disk, &args.to, node, &options, &mut |at| bar.show(at));
     drop(bar);
     let report = restored.map_err(|error| explain(args, &error))?;
-    FirstStart::remove(&*disk, &args.to).map_err(|error| {
-        let what = format!("{} is restored, and its file `first-start` is still there", args.to.display());
+    refill::abandon(&*disk, &args.to).map_err(|error| {
+        let what =
+            format!("{} is restored, and its file `first-start` or `setting-aside` is still there", args.to.display());
         Failure::new(what, error, "remove that file before the node is started").with_exit(Exit::Unknown)
     })?;
     // It is restored, whether that can be told on stdout or not.

@@ -7,10 +7,10 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use calamus_client::{Client, Options, Position, ReadAs, ReadFrom, WatchError, WatchEvent, WatchFrom, WatchOptions};
+use calamus_client::{Client, Options, Position, ReadFrom, WatchError, WatchEvent, WatchFrom, WatchOptions};
 use clap::Args;
 
-use super::common::{not_connected, stdout_failed};
+use super::common::{say_if_not_there_yet, stdout_failed};
 use super::data::bytes;
 use super::{ClientArgs, Exit, Failure, block_on};
 
@@ -76,7 +76,7 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         range: calamus_client::range::prefix(prefix),
         keys_only: args.keys_only,
         include_system: args.system,
-        ..WatchOptions::default()
+        heartbeat: Duration::from_secs(1),
     };
     let after = match &options.from {
         WatchFrom::After(position) => Some(position.txn_id),
@@ -84,7 +84,9 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     };
     let client = connect(args).await?;
     if let Some(txn_id) = after {
-        tokio::spawn(say_if_not_there_yet(client.clone(), txn_id));
+        let advice =
+            "nothing is shown before it; to see what is committed from now on, leave out --from-txn and --position";
+        tokio::spawn(say_if_not_there_yet(client.clone(), txn_id, advice));
     }
     let mut watch = client.watch(args.tree.clone().unwrap_or_default(), options);
     let mut saved = None;
@@ -121,22 +123,10 @@ fn print(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// A position in the future is a typing error, or one of another cluster: nothing is shown until the database is there.
-async fn say_if_not_there_yet(client: Client, txn_id: u64) {
-    let newest = client.trees(ReadAs::default(), false).await.ok().and_then(|answer| answer.read_point);
-    if let Some(newest) = newest.filter(|newest| newest.txn_id < txn_id) {
-        eprintln!(
-            "calamus: txn {txn_id} is not there yet, the newest is {}: nothing is shown before it; to see what is committed \
-             from now on, leave out --from-txn and --position",
-            newest.txn_id
-        );
-    }
-}
-
 async fn connect(args: &WatchArgs) -> Result<Client, Failure> {
     let deadline = Duration::from_secs_f64(args.timeout);
     let options = Options { deadline, read_from: ReadFrom::Endpoints, ..Options::default() };
-    args.client.connect(options).await.map_err(|error| not_connected(&error))
+    args.client.connect(options).await
 }
 
 fn failed(error: &WatchError) -> Failure {

@@ -1,7 +1,7 @@
 //! The connections that a node takes, within its limit of open files.
 //!
 //! A process that may open no more files cannot begin a segment of its journal and cannot reach the other nodes: its
-//! consensus stops. So the last descriptors are kept for that, and connections get the others. The system gives each new
+//! consensus stands still. So the last descriptors are kept for that, and connections get the others. The system gives each new
 //! file the lowest number that is free: the number of a connection says how many files are open at least.
 //!
 //! | the number of a new connection | what happens |
@@ -37,6 +37,8 @@ pub use socket::Socket;
 const LOW: u64 = 4096;
 /// What is kept is a quarter of the limit, but neither less nor more than this, and never more than half.
 const KEPT: std::ops::RangeInclusive<u64> = 96..=512;
+/// So many are not kept, however low the limit is: the node's own files, and a few connections.
+const NEVER_KEPT: u64 = 32;
 /// The pause after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often it is said that files are short.
@@ -80,6 +82,8 @@ struct All {
     /// No connection gets a number from here on.
     closed_from: u64,
     open: Mutex<Open>,
+    /// Attempts to accept a connection that failed since the last look.
+    failed_accepts: AtomicU64,
 }
 
 #[derive(Default)]
@@ -111,12 +115,18 @@ impl Connections {
     /// None yet, in a process that may open so many files.
     #[must_use]
     pub fn new(limit: u64) -> Connections {
-        let kept = (limit / 4).clamp(*KEPT.start(), *KEPT.end()).min(limit / 2);
+        let kept = (limit / 4).clamp(*KEPT.start(), *KEPT.end()).min(limit / 2).min(limit.saturating_sub(NEVER_KEPT));
         Connections::within(limit - kept, limit - kept / 2)
     }
 
     fn within(kept_from: u64, closed_from: u64) -> Connections {
-        let all = All { began: Instant::now(), kept_from, closed_from, open: Mutex::default() };
+        let all = All {
+            began: Instant::now(),
+            kept_from,
+            closed_from,
+            open: Mutex::default(),
+            failed_accepts: AtomicU64::new(0),
+        };
         Connections { all: Arc::new(all) }
     }
 
@@ -133,12 +143,24 @@ impl Connections {
                     // The other end gave up while it waited.
                     Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
                     Err(error) => {
+                        connections.all.failed_accepts.fetch_add(1, Ordering::Relaxed);
                         connections.make_room(&error);
                         tokio::time::sleep(PAUSE).await;
                     }
                 }
             }
         })
+    }
+
+    /// Returns once connections could not be accepted for half of a second: the machine is out of files, or the limit was lowered.
+    pub(crate) async fn unable_to_accept(&self) {
+        loop {
+            self.all.failed_accepts.store(0, Ordering::Relaxed);
+            tokio::time::sleep(10 * PAUSE).await;
+            if self.all.failed_accepts.load(Ordering::Relaxed) >= 5 {
+                return;
+            }
+        }
     }
 
     /// Takes a connection, if there is a descriptor to spare for it.

@@ -1,4 +1,4 @@
-//! `calamus.v1.Kv`: transactions and reads, on any node.
+//! `calamus.v1.Kv` and `Ranges`: transactions and reads, on any node.
 
 use std::pin::Pin;
 
@@ -6,13 +6,15 @@ use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::btree::ReadError;
 use calamus_proto::v1::kv_server::Kv;
+use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
     CloseSessionRequest, CloseSessionResponse, Consistency, Entry, GetRequest, GetResponse, ListTreesRequest,
     ListTreesResponse, OpenSessionRequest, OpenSessionResponse, ResolveRequest, ResolveResponse, ScanRequest,
-    ScanResponse, TreeInfo, TxnRequest, TxnResponse,
+    ScanResponse, SplitRequest, SplitResponse, TreeInfo, TxnRequest, TxnResponse,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
+use calamus_replication::execute::range::KeyRange;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
@@ -87,6 +89,13 @@ impl Kv for KvService {
     }
 }
 
+#[tonic::async_trait]
+impl Ranges for KvService {
+    async fn split(&self, request: Request<SplitRequest>) -> Result<Response<SplitResponse>, Status> {
+        self.first_part(request.into_inner()).await.map(Response::new).map_err(|error| of_txn_error(&error))
+    }
+}
+
 /// A value of no more bytes is copied on the thread that serves the call; a larger one, whose pages may have to come from the
 /// disk, on a thread for such work: the same threads run the consensus, whose heartbeats must not wait for pages.
 pub const INLINE_BYTES: usize = 64 << 10;
@@ -141,6 +150,18 @@ impl KvService {
             }
         };
         Ok(GetResponse { entry, read_point: Some(read_point) })
+    }
+
+    async fn first_part(&self, SplitRequest { tree, range }: SplitRequest) -> Result<SplitResponse, TxnError> {
+        scan::check_tree_name(&tree)?;
+        let whole = KeyRange::from_message(range.as_ref())
+            .map_err(|(word, text)| TxnError::invalid(word, format!("the range is malformed: {text}")))?;
+        let (txn, _) = self.node.read(Consistency::Linearizable).await?;
+        let bounds = whole.clone();
+        let part = copies::run(move || txn.read_part_ahead(&tree, bounds.start(), bounds.end(), false)).await;
+        let (_, next) = part.map_err(|_| broke_off())?.map_err(|error| scan::read_failed(&error))?;
+        let (first, rest) = next.map(|key| whole.split_at(key.into())).unzip();
+        Ok(SplitResponse { first: Some(first.or(range).unwrap_or_default()), rest })
     }
 
     async fn trees(&self, request: ListTreesRequest) -> Result<ListTreesResponse, TxnError> {

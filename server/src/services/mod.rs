@@ -18,6 +18,7 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::backup_server::BackupServer;
 use calamus_proto::v1::cluster_server::ClusterServer;
 use calamus_proto::v1::kv_server::KvServer;
+use calamus_proto::v1::ranges_server::RangesServer;
 use calamus_proto::v1::watch_server::WatchServer;
 use calamus_replication::Node;
 use tonic::service::Routes;
@@ -57,6 +58,7 @@ pub async fn routes(
     let watch = WatchServer::new(watch::WatchService::new(node.clone())).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let routes = if planted::kv_is_shut() { Routes::default() } else { Routes::new(OfCluster::new(cluster_id, kv)) };
     let routes = routes
+        .add_service(OfCluster::new(cluster_id, RangesServer::new(kv::KvService::new(node.clone()))))
         .add_service(OfCluster::new(cluster_id, watch))
         .add_service(OfCluster::new(cluster_id, cluster))
         .add_service(OfCluster::new(cluster_id, backup))

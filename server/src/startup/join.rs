@@ -47,7 +47,7 @@ pub struct Joined {
 ///
 /// # Errors
 /// When none answers, or they are not of one cluster: then it would be chance which one is joined.
-pub async fn ask(hosts: &[String], patience: Duration) -> Result<Joined, Failure> {
+pub async fn ask_all(hosts: &[String], patience: Duration) -> Result<Joined, Failure> {
     let (mut found, _) = answers(hosts, patience, |found| !found.is_empty()).await?;
     if let Some(other) = found.iter().find(|other| other.cluster_id != found[0].cluster_id) {
         let of = |it: &Joined| format!("{} belongs to cluster {}", it.host, ClusterId(it.cluster_id));
@@ -58,6 +58,14 @@ pub async fn ask(hosts: &[String], patience: Duration) -> Result<Joined, Failure
         ));
     }
     Ok(found.swap_remove(0))
+}
+
+/// As [`ask_all`], of one node.
+///
+/// # Errors
+/// When it does not answer.
+pub async fn ask(host: &str, patience: Duration) -> Result<Joined, Failure> {
+    ask_all(&[host.to_owned()], patience).await
 }
 
 /// Asks the same for a node that is in the cluster `wanted`: who is in it counts before all others. Tries again as long as

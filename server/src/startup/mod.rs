@@ -172,7 +172,7 @@ async fn make_new(config: &NodeConfig, disk: Arc<dyn Disk>, planned: Planned) ->
             let joined = if planned.again {
                 refill::ask(config, &*disk, host).await?
             } else {
-                join::ask(&others(config, host, &listening)?, patience(config)).await?
+                join::ask_all(&others(config, host, &listening)?, patience(config)).await?
             };
             listen::check_reach(&listening, &joined)?;
             host.clone_from(&joined.host);

@@ -43,9 +43,11 @@ pub fn explain(dir: &Path, error: &OpenError) -> Failure {
         OpenError::Missing(_) | OpenError::Exists(_) | OpenError::Options(_) => {
             Failure::new(what, error, "check the path given to --dir")
         }
-        OpenError::Storage(inner) if inner.is_no_space() => {
-            Failure::new(what, error, "make room on that file system, and start again")
-        }
+        OpenError::Storage(inner) if inner.is_no_space() => Failure::new(
+            what,
+            error,
+            "make room on that file system, or raise the quota or `ulimit -f`, and start again",
+        ),
         OpenError::Storage(StorageError::Io { .. }) => {
             Failure::new(what, error, "check the permissions and the disk, and start again")
         }

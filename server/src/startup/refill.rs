@@ -104,7 +104,7 @@ pub async fn begin(config: &NodeConfig, disk: &dyn Disk, why: &str) -> Result<Fi
     // With less than the marks the cluster would refuse writes on its account.
     let marks = u64::from(config.reserve_mib) + u64::from(config.space_high_mib);
     let needed = pages * PAGE_BYTES + JOURNAL_BYTES + (marks << 20);
-    let free = disk.free_bytes(dir).map_err(|error| refuse(error.to_string(), "check the disk of --dir"))?;
+    let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
     if free < needed {
         let more = format!(
             "to be filled again beside the damaged files it needs {} MiB, and {} are free",
@@ -183,6 +183,12 @@ pub fn go_on(disk: &dyn Disk, dir: &Path) -> Result<(), Failure> {
     let mark: Mark = serde_json::from_slice(&bytes)
         .map_err(|error| cannot(StorageError::corrupted(dir.join(MARK), 0, error.to_string())))?;
     move_all(disk, dir, mark).map(drop)
+}
+
+/// Drops an unfinished refill or first start, in a directory whose database was replaced.
+pub(crate) fn abandon(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
+    small_file::remove(disk, dir, MARK)?;
+    FirstStart::remove(disk, dir)
 }
 
 fn cannot_set_aside(dir: &Path, error: &StorageError) -> Failure {
@@ -284,5 +290,53 @@ fn check_member(known: &Known, others: &Joined) -> Result<(), String> {
         Some(member) if !member.unreachable => Err(format!("another process runs as this node, at {}", member.address)),
         Some(_) => Ok(()),
         None => Err(format!("{} is no member of its cluster any more", known.name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_engine::env::RealDisk;
+
+    use super::*;
+
+    const FILES: [&str; 3] = ["g1", "node.meta", "vote"];
+
+    /// A directory as a crash leaves it when so many files were moved.
+    fn interrupted(moved: usize) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let (name, listen, advertise) = ("n1".to_owned(), "127.0.0.1:1".to_owned(), "127.0.0.1:1".to_owned());
+        let how = How::Join("127.0.0.1:2".to_owned());
+        let first_start = FirstStart { name, listen, advertise, how, join_as: None, again: true };
+        let mark = serde_json::to_vec(&Mark { to: "damaged-1".to_owned(), first_start }).unwrap();
+        small_file::write(&RealDisk::new(), dir.path(), MARK, &mark).unwrap();
+        std::fs::create_dir(dir.path().join("damaged-1")).unwrap();
+        for (number, name) in FILES.iter().enumerate() {
+            std::fs::write(dir.path().join(if number < moved { "damaged-1" } else { "." }).join(name), name).unwrap();
+        }
+        dir
+    }
+
+    fn names(dir: &Path) -> Vec<String> {
+        let mut names = RealDisk::new().list_dir(dir).unwrap();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn setting_aside_is_finished_by_the_next_start() {
+        for moved in 0..=FILES.len() {
+            let dir = interrupted(moved);
+            go_on(&RealDisk::new(), dir.path()).unwrap();
+            assert_eq!(names(dir.path()), ["damaged-1", "first-start", "lock"]);
+            assert_eq!(names(&dir.path().join("damaged-1")), FILES);
+        }
+    }
+
+    #[test]
+    fn a_restored_database_is_not_set_aside() {
+        let dir = interrupted(0);
+        abandon(&RealDisk::new(), dir.path()).unwrap();
+        go_on(&RealDisk::new(), dir.path()).unwrap();
+        assert_eq!(names(dir.path()), ["damaged-1", "g1", "node.meta", "vote"]);
     }
 }

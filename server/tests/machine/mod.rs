@@ -81,7 +81,8 @@ fn idle_connections_do_not_keep_others_out_where_few_files_may_be_open() {
         let status = run(&["cluster", "status", "--endpoints", &node.address]);
         assert_eq!(status.status.code(), Some(0), "{}", stderr(&status));
     }
-    let said = node.process.read_log();
+    let said =
+        wait_for("the warning", || Some(node.process.read_log()).filter(|log| log.contains("too many connections")));
     assert_eq!(said.matches("too many connections").count(), 1, "{said}");
     assert!(said.contains("may open few files"), "{said}");
 }
@@ -90,11 +91,7 @@ fn idle_connections_do_not_keep_others_out_where_few_files_may_be_open() {
 fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
-    std::fs::write(&control, "").unwrap();
-    let mut command = calamus(&["drill-node"]);
-    command.args(NEW).arg(&dir).env("CALAMUS_DISK", "losing").env("CALAMUS_DISK_CONTROL", &control);
-    let log = dir.with_extension("log");
-    let mut node = node(Process::spawn(command, File::create(&log).unwrap(), &log));
+    let mut node = node_on_a_controlled_disk(&dir, &control);
     put(&node, "before");
     let before = pid(&dir);
 
@@ -117,6 +114,64 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
     assert!(common::run(&["check", dir.to_str().unwrap()]).status.success());
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn a_node_says_what_its_file_system_cannot_promise() {
+    let temp = tempfile::tempdir_in("/dev/shm").unwrap();
+    let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--reserve-mib", "1"];
+    let node = Node::spawn(&temp.path().join("n1"), &flags);
+    wait_for("the warning", || node.process.read_log().contains("is on tmpfs").then_some(()));
+}
+
+#[test]
+fn a_variable_that_is_set_to_nothing_is_not_set() {
+    let temp = tempfile::tempdir().unwrap();
+    let empty = ["CALAMUS_ADVERTISE", "CALAMUS_WORKERS", "CALAMUS_CONFIG"].map(|name| (name, String::new()));
+    let mut node =
+        Node::spawn_with(&temp.path().join("n1"), &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"], &empty);
+    node.ready();
+    put(&node, "k");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_leader_that_can_accept_no_connection_hands_over() {
+    use rustix::process::{Pid, Resource, Rlimit, prlimit};
+    let temp = tempfile::tempdir().unwrap();
+    let leader = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let join = |name| {
+        Node::start(&temp.path().join(name), &["--name", name, "--listen", "127.0.0.1:0", "--join", &leader.address])
+    };
+    let others = ["n2", "n3"].map(join);
+    assert!(run(&["cluster", "wait", "--voters", "3", "--endpoints", &leader.address]).status.success());
+    prlimit(Pid::from_raw(leader.process.id() as i32), Resource::Nofile, Rlimit { current: Some(8), maximum: Some(8) })
+        .unwrap();
+    let write = ["put", "t", "k", "v", "--timeout", "3", "--endpoints", &others[0].address];
+    wait_for("a write by the others", || run(&write).status.success().then_some(()));
+}
+
+#[test]
+fn a_node_whose_disk_hangs_does_not_count_as_working() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
+    let node = node_on_a_controlled_disk(&dir, &control);
+    std::fs::write(&control, "hang_syncs\n").unwrap();
+    let said = wait_for("the status says it", || {
+        let _ = run(&["put", "t", "k", "v", "--timeout", "0.5", "--endpoints", &node.address]);
+        let status = run(&["cluster", "status", "--endpoints", &node.address]);
+        String::from_utf8(status.stdout).ok().filter(|said| said.contains("waits for its disk"))
+    });
+    assert!(said.contains("and 0 work"), "{said}");
+}
+
 fn pid(dir: &Path) -> String {
     std::fs::read_to_string(dir.join("pid")).unwrap()
+}
+
+fn node_on_a_controlled_disk(dir: &Path, control: &Path) -> Node {
+    std::fs::write(control, "").unwrap();
+    let mut command = calamus(&["drill-node"]);
+    command.args(NEW).arg(dir).env("CALAMUS_DISK", "losing").env("CALAMUS_DISK_CONTROL", control);
+    let log = dir.with_extension("log");
+    node(Process::spawn(command, File::create(&log).unwrap(), &log))
 }

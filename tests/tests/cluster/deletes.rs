@@ -13,7 +13,7 @@ use crate::LOAD_LIMIT;
 /// Fills a tree, deletes it part by part or at once, and lets others write meanwhile: nobody else has to take over the
 /// leadership, and the replicas are equal.
 async fn delete_beside_a_load(at_once: bool) {
-    let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8)).await;
+    let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8).flag("--election-timeout-ms", 2000)).await;
     let client = cluster.client().await;
     let entries = share(4_000, 100_000);
     for first in (0..entries).step_by(500) {

@@ -178,8 +178,8 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
 async fn connect(client: &ClientArgs, what: &str) -> Result<Client, Failure> {
     let options = Options { deadline: CHANGE_LIMIT, ..Options::default() };
     client.connect(options).await.map_err(|error| {
-        client.tell(&json!({ "outcome": "not_committed", "error": "unreachable", "message": error.to_string() }));
-        Failure::new(what, error, nobody_there(client))
+        client.tell(&json!({ "outcome": "not_committed", "error": "unreachable", "message": error.why }));
+        Failure { what: what.to_owned(), ..error }
     })
 }
 

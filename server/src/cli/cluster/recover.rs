@@ -19,7 +19,7 @@ use crate::cli::backup::bar::Bar;
 use crate::cli::backup::words::moment;
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure, table};
-use crate::startup::first_start::FirstStart;
+use crate::startup::refill;
 
 /// Makes a new cluster of one node from the directory of one whose majority is lost for good. Its node must be stopped. Without
 /// --i-accept-loss it only says what there is, and what may be missing.
@@ -183,8 +183,11 @@ fn go_on(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Found<'_>) -> Result
     );
     drop(bar);
     let done = recovered.map_err(|error| explain("cannot make a new cluster of", directory, &error))?;
-    FirstStart::remove(&**disk, directory).map_err(|error| {
-        let what = format!("{} is a new cluster, and its file `first-start` is still there", directory.display());
+    refill::abandon(&**disk, directory).map_err(|error| {
+        let what = format!(
+            "{} is a new cluster, and its file `first-start` or `setting-aside` is still there",
+            directory.display()
+        );
         Failure::new(what, error, "remove that file before the node is started").with_exit(Exit::Unknown)
     })?;
     // It is done, whether that can be told on stdout or not.

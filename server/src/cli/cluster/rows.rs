@@ -48,6 +48,21 @@ pub(super) fn narrow(members: &[NodeStatus]) -> String {
     text
 }
 
+/// Breaks lines of more than 80 characters between words, and indents the rest.
+pub(super) fn fold(text: &str) -> String {
+    let mut folded = String::new();
+    for mut line in text.lines() {
+        let mut room = WIDTH;
+        while let Some((end, _)) = line.char_indices().nth(room) {
+            let at = line[..end].rfind(' ').filter(|at| *at > 0).unwrap_or(end);
+            folded.extend([&line[..at], "\n  "]);
+            (line, room) = (line[at..].trim_start(), WIDTH - 2);
+        }
+        folded.extend([line, "\n"]);
+    }
+    folded
+}
+
 /// The cells of [`NARROW`].
 fn short(node: &NodeStatus, members: &[NodeStatus]) -> [String; 7] {
     let told = |text: String| if node.unreachable { "-".to_owned() } else { text };
@@ -150,6 +165,17 @@ fn disk(node: &NodeStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_lines_are_folded_and_lose_nothing() {
+        let text = format!("short\n{}{}\n", "wörd ".repeat(30), "x".repeat(200));
+        let folded = fold(&text);
+        assert!(
+            folded.starts_with("short\nwörd ") && folded.lines().all(|line| line.chars().count() <= WIDTH),
+            "{folded}"
+        );
+        assert_eq!(folded.replace([' ', '\n'], ""), text.replace([' ', '\n'], ""));
+    }
 
     fn node(name: &str, address: &str, state: &str) -> NodeStatus {
         NodeStatus {

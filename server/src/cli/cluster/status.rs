@@ -7,13 +7,16 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{STATUS_LIMIT, nobody_there, rows};
-use crate::cli::common::print;
+use crate::cli::common::{print, waits_for};
 use crate::cli::table::role_word;
 use crate::cli::{ClientArgs, Exit, Failure};
 use crate::{clock, peer};
 
 /// After how long the next endpoint is asked as well, if the ones before it have not answered.
 const STAGGER: Duration = Duration::from_millis(100);
+
+/// After how long a command says what it waits for.
+pub(super) const SAY_AFTER: Duration = Duration::from_millis(1500);
 
 /// Asks the endpoints, and shows what the first one that answers says.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
@@ -37,7 +40,15 @@ pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
             peer::status(endpoint.as_str(), true, STATUS_LIMIT).await
         })
     });
-    futures::future::select_ok(asked).await.map(|(found, _)| found)
+    let mut first = futures::future::select_ok(asked);
+    let answer = match tokio::time::timeout(SAY_AFTER, &mut first).await {
+        Ok(answer) => answer,
+        Err(_) => {
+            waits_for("no node has answered yet", &nobody_there(client));
+            first.await
+        }
+    };
+    answer.map(|(found, _)| found)
 }
 
 /// How many entries a node lacks of what the leader has; `None` where one of them does not say.
@@ -103,7 +114,7 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
     for backup in &found.backups {
         text += &backup_line(backup);
     }
-    print(&text, Exit::Done)
+    print(if wide { text } else { rows::fold(&text) }, Exit::Done)
 }
 
 /// A line for each node whose clock differs from the majority's, or from this machine's where there is no majority.

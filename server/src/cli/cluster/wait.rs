@@ -6,9 +6,9 @@ use calamus_proto::v1::{Role, StatusResponse};
 use clap::Args;
 use serde_json::json;
 
-use super::status::{ask, last_index, leader};
+use super::status::{SAY_AFTER, ask, last_index, leader};
 use super::{LOOK, Patience};
-use crate::cli::common::print;
+use crate::cli::common::{print, waits_for};
 use crate::cli::{ClientArgs, Exit, Failure};
 
 /// What is waited for; all of it must hold at once.
@@ -95,7 +95,7 @@ impl Until {
 pub(super) async fn wait(client: &ClientArgs, until: &Until, patience: &Patience) -> Result<Exit, Failure> {
     let until = until.or_default();
     let end = Instant::now() + patience.limit();
-    let mut had = None;
+    let (mut had, mut said, mut say_at) = (None, Vec::new(), Instant::now() + SAY_AFTER);
     loop {
         let missing = match ask(client).await {
             Ok(found) => until.missing(&found, &mut had),
@@ -112,6 +112,10 @@ pub(super) async fn wait(client: &ClientArgs, until: &Until, patience: &Patience
             return Err(
                 Failure::new(what, missing.join("; "), "`calamus cluster status` shows more").with_exit(Exit::No)
             );
+        }
+        if Instant::now() >= say_at && missing != said {
+            waits_for(missing.join("; "), "start the nodes that are down; `calamus cluster status` shows more");
+            (said, say_at) = (missing, Instant::now() + 4 * SAY_AFTER);
         }
         tokio::time::sleep(LOOK).await;
     }

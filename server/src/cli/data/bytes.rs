@@ -73,6 +73,17 @@ pub(in crate::cli) fn set_json(object: &mut Map<String, Value>, name: &str, byte
     object.insert(format!("{name}_hex"), to_hex(bytes).into());
 }
 
+/// The bytes that the fields `name` and `name_hex` mean; `None` for neither. Both may be there if they agree.
+pub(super) fn from_json(name: &str, text: Option<String>, hex: Option<String>) -> Result<Option<Vec<u8>>, String> {
+    let hex = hex.map(|hex| from_hex(&hex).map_err(|why| format!("`{name}_hex`: {why}"))).transpose()?;
+    match (text.map(String::into_bytes), hex) {
+        (Some(text), Some(hex)) if text != hex => {
+            Err(format!("`{name}` and `{name}_hex` differ, and so exclude each other; remove one of them"))
+        }
+        (text, hex) => Ok(text.or(hex)),
+    }
+}
+
 /// The beginning, for a message.
 pub(super) fn shorten(text: &str) -> String {
     match text.char_indices().nth(40) {
@@ -107,6 +118,13 @@ mod tests {
         assert!(lines.iter().all(|line| !line.contains(char::is_control)), "{lines:?}");
         assert_eq!(lines[3], "a\\tb");
         assert_eq!(lines[5], "café");
+    }
+
+    #[test]
+    fn text_beside_hex_is_taken_only_if_they_agree() {
+        let read = |text: &str| from_json("key", Some(text.to_owned()), Some("61".to_owned()));
+        assert_eq!(read("a"), Ok(Some(b"a".to_vec())));
+        assert!(read("edited").unwrap_err().contains("`key` and `key_hex` differ"));
     }
 
     #[test]

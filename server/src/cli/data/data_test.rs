@@ -157,7 +157,7 @@ fn every_form_of_a_transaction_is_understood_and_bad_ones_are_named() {
         ("{", "has no end"),
         ("", "is empty"),
         ("{}\n{}", "line 2: a second transaction"),
-        ("{\n\"guards\": [\n{\"tree\": \"t\", \"key\": 7}]}", "line 3: invalid type: integer `7`"),
+        ("{\n\"guards\": [\n{\"tree\": 7, \"key\": \"k\"}]}", "line 3: invalid type: integer `7`"),
         ("{\"guards\": [],\n// why\n}", "line 2: a comment"),
         (r#"{"operation":[]}"#, "operation"),
         (r#"{"guards":[{"tree":"t","key":"k"}]}"#, "guards[0]"),

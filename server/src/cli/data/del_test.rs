@@ -74,3 +74,19 @@ async fn nothing_deleted_and_refused_is_not_committed() {
     let failure = del(&fake, &["--all"]).await.unwrap_err();
     assert!(failure.exit == Exit::Failed && failure.to_string().contains("nothing was changed"), "{failure}");
 }
+
+#[tokio::test]
+async fn a_delete_outside_a_session_is_never_sent_twice() {
+    let fake = filled().await;
+    fake.state.lock().unwrap().ends.push_back(Some(End::UnknownButDone));
+    let failure = del(&fake, &["--prefix", "k1"]).await.unwrap_err();
+    assert_eq!((failure.exit, left(&fake)), (Exit::Unknown, (85, 1)));
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_split_deletes_the_range_at_once() {
+    let fake = filled().await;
+    fake.state.lock().unwrap().range_part = 0;
+    assert_eq!(del(&fake, &["--all"]).await, Ok(Exit::Done));
+    assert_eq!(left(&fake), (0, 1));
+}

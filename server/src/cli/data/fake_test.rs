@@ -49,6 +49,16 @@ pub struct State {
     pub slow_above: Option<usize>,
 }
 
+impl State {
+    fn keys_in(&self, name: &str, range: &Range) -> Vec<(String, Bytes)> {
+        let inside = |(tree, key): &&(String, Bytes)| {
+            let below_end = range.end.is_empty() || key < &range.end;
+            tree == name && key.starts_with(&range.prefix) && *key >= range.start && below_end
+        };
+        self.map.keys().filter(inside).cloned().collect()
+    }
+}
+
 #[derive(Clone, Default)]
 pub struct Fake {
     pub state: Arc<Mutex<State>>,
@@ -65,6 +75,7 @@ impl Fake {
         let kv = KvServer::new(fake.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let kv = kv.max_encoding_message_size(MAX_MESSAGE_BYTES);
         let server = tonic::transport::Server::builder().add_service(kv).add_service(ClusterServer::new(fake.clone()));
+        let server = server.add_service(ranges_server::RangesServer::new(fake.clone()));
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         tokio::spawn(server.serve_with_incoming(incoming));
         fake
@@ -102,18 +113,9 @@ impl Fake {
                     ResultKind::Get(GetResult { entry: found.map(entry) })
                 }
                 Kind::DeleteRange(delete) => {
-                    let inside = |(tree, key): &&(String, Bytes)| {
-                        let range = delete.range.as_ref().unwrap();
-                        let below_end = range.end.is_empty() || key < &range.end;
-                        *tree == delete.tree && key.starts_with(&range.prefix) && *key >= range.start && below_end
-                    };
-                    let limit = if delete.limit == 0 { usize::MAX } else { state.range_part.max(1) };
-                    let mut keys: Vec<_> =
-                        state.map.keys().filter(inside).take(limit.saturating_add(1)).cloned().collect();
-                    let next = if keys.len() > limit { keys.pop() } else { None };
+                    let keys = state.keys_in(&delete.tree, delete.range.as_ref().unwrap());
                     keys.iter().for_each(|key| drop(state.map.remove(key)));
-                    let rest = next.map(|(_, start)| Range { start, ..delete.range.clone().unwrap() });
-                    ResultKind::DeleteRange(DeleteRangeResult { deleted: keys.len() as u64, rest })
+                    ResultKind::DeleteRange(DeleteRangeResult { deleted: keys.len() as u64 })
                 }
                 other => panic!("the scripted node only puts, deletes and gets, not {other:?}: ask a real one"),
             };
@@ -279,5 +281,19 @@ impl Cluster for Fake {
 
     async fn seed_from(&self, _: Request<SeedFromRequest>) -> Result<Response<SeedFromResponse>, Status> {
         Err(Status::unimplemented("not needed here"))
+    }
+}
+
+#[tonic::async_trait]
+impl ranges_server::Ranges for Fake {
+    async fn split(&self, request: Request<SplitRequest>) -> Result<Response<SplitResponse>, Status> {
+        let (state, request) = (self.state.lock().unwrap(), request.into_inner());
+        if state.range_part == 0 {
+            return Err(Status::unimplemented("as a node of version 0.1.0"));
+        }
+        let range = request.range.unwrap();
+        let next = state.keys_in(&request.tree, &range).into_iter().nth(state.range_part).map(|(_, key)| key);
+        let rest = next.clone().map(|start| Range { start, ..range.clone() });
+        Ok(Response::new(SplitResponse { first: Some(Range { end: next.unwrap_or(range.end), ..range }), rest }))
     }
 }

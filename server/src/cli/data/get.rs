@@ -33,6 +33,7 @@ pub(super) async fn run(args: GetArgs) -> Result<Exit, Failure> {
 }
 
 pub(super) async fn get(client: &Client, args: &GetArgs, key: Vec<u8>) -> Result<Exit, Failure> {
+    args.read.explain_wait(client);
     let got = client.get_with(&args.tree, key.clone(), args.read.read_as()).await;
     let got = got.map_err(|error| args.data.read_failed("get", &error))?;
     let found = got.entry.is_some();

@@ -32,7 +32,7 @@ use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::common::{not_connected, write};
+use super::common::write;
 use super::{ClientArgs, Exit, Failure, block_on};
 
 /// One variant a command; each command's options and code are in the file of its name.
@@ -91,7 +91,7 @@ impl DataArgs {
     async fn connect(&self) -> Result<Client, Failure> {
         let (deadline, topology_file) = (self.timeout(), self.topology.clone());
         let options = Options { deadline, topology_file, read_from: ReadFrom::Endpoints, ..Options::default() };
-        self.client.connect(options).await.map_err(|error| not_connected(&error))
+        self.client.connect(options).await
     }
 
     /// A read that failed.

@@ -1,7 +1,9 @@
 //! What `get` and `scan` may show.
 
-use calamus_client::{ReadAs, SeenTxn};
+use calamus_client::{Client, ReadAs, SeenTxn};
 use clap::Args;
+
+use crate::cli::common::say_if_not_there_yet;
 
 /// The options of reads.
 #[derive(Clone, Debug, Default, Args)]
@@ -18,6 +20,13 @@ pub struct ReadArgs {
 }
 
 impl ReadArgs {
+    /// Says beside the read if it waits for a transaction that does not exist yet.
+    pub(super) fn explain_wait(&self, client: &Client) {
+        if let Some(txn_id) = self.at_least_txn {
+            tokio::spawn(say_if_not_there_yet(client.clone(), txn_id, "the read waits for it; check --at-least-txn"));
+        }
+    }
+
     /// The same for the client.
     pub fn read_as(&self) -> ReadAs {
         if !self.local {

@@ -45,6 +45,7 @@ pub struct ScanArgs {
 pub(super) async fn run(args: ScanArgs) -> Result<Exit, Failure> {
     let range = args.range.range(args.hex)?;
     let client = args.data.connect().await?;
+    args.read.explain_wait(&client);
     // A lock is held across awaits: this is the only task that prints.
     let mut out = BufWriter::with_capacity(1 << 16, io::stdout());
     scan(&client, &args, range, &mut out).await?;

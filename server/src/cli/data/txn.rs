@@ -61,10 +61,18 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
         let advice = "run each by itself, or put all operations into one: {\"operations\": [ ... ]}";
         return Err(at(second.line, "a second transaction begins here", advice));
     }
-    let description: Description = serde_json::from_slice(&found.text).map_err(|error| {
+    let description: Description = serde_json::from_slice(&quote_integers(&found.text)).map_err(|error| {
         // Its own words have the line within the document.
         let (line, text) = (found.line + error.line().max(1) as u64 - 1, error.to_string());
         let what = text.rsplit_once(" at line ").map_or(text.as_str(), |(what, _)| what);
+        // The text is well formed: these mean something else than they say.
+        let what = match what {
+            "expected value" => "an operation or version with several names, or none; each needs a { } of its own",
+            _ if what.ends_with("expected i64") => {
+                "`amount` must be an integer from -9223372036854775808 to 9223372036854775807"
+            }
+            _ => what,
+        };
         let is_bare = what.starts_with("invalid type") && what.ends_with("expected a string");
         at(
             line,
@@ -73,6 +81,27 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
         )
     })?;
     description.into_txn().map_err(|why| malformed(format!("{name}: {why}"), FORM))
+}
+
+/// Well-formed JSON with the integers in quotes that stand for keys and values, so that they keep every digit.
+fn quote_integers(mut json: &[u8]) -> Vec<u8> {
+    let (mut quoted, mut name) = (Vec::with_capacity(json.len()), &b""[..]);
+    while let Some(first) = json.first() {
+        let mut values = serde_json::Deserializer::from_slice(json).into_iter::<serde::de::IgnoredAny>();
+        let is_value = matches!(first, b'"' | b'-' | b'0'..=b'9') && matches!(values.next(), Some(Ok(_)));
+        let (token, rest) = json.split_at(if is_value { values.byte_offset() } else { 1 });
+        let is_integer = token.iter().all(|byte| matches!(byte, b'-' | b'0'..=b'9'));
+        if is_integer && matches!(name, b"key" | b"value" | b"prefix" | b"start" | b"end") {
+            quoted.extend([b"\"", token, b"\""].concat());
+        } else {
+            quoted.extend(token);
+        }
+        if let [b'"', text @ .., b'"'] = token {
+            name = text;
+        }
+        json = rest;
+    }
+    quoted
 }
 
 pub(super) async fn txn_command(client: &Client, args: &TxnArgs, txn: Txn) -> Result<Exit, Failure> {

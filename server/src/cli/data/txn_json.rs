@@ -10,7 +10,7 @@ use calamus_client::{Committed, Entry, Range, Txn};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::bytes::{from_hex, set_json};
+use super::bytes::{from_json, set_json};
 
 /// Shown by `calamus txn --help`; the same in docs/operations/txn.md.
 pub(super) const HELP: &str = r#"The transaction is one JSON object. If all guards hold, `operations` run, else `otherwise`:
@@ -26,7 +26,7 @@ Versions compare with equal, not_equal, less or greater; a missing key has versi
 Operations: put {tree, key, value, tree_must_exist?}; delete {tree, key}; delete_range {tree, RANGE}; get {tree, key};
 scan {tree, RANGE, limit?, reverse?}; add {tree, key, amount}; put_next {tree, prefix, value}; create_tree {tree};
 drop_tree {tree}; rename_tree {tree, new_name}. RANGE is prefix, or start and end, each optional.
-Bytes that are no text go under the name with _hex: "key_hex": "00ff".
+An integer as a key or value means its digits. Bytes that are no text go under the name with _hex: "key_hex": "00ff".
 The answer is JSON. Exit code 4 says that a guard did not hold. With --idempotent, guards that do not hold after an attempt
 whose outcome is unknown are outcome unknown (exit code 3): that attempt may have run."#;
 
@@ -113,14 +113,8 @@ struct TreeForm {
     new_name: Option<String>,
 }
 
-/// Text, or hex digits, but not both; `None` for neither.
 fn optional(name: &str, text: Option<String>, hex: Option<String>) -> Result<Option<Bytes>, String> {
-    match (text, hex) {
-        (Some(_), Some(_)) => Err(format!("`{name}` and `{name}_hex` exclude each other")),
-        (Some(text), None) => Ok(Some(text.into())),
-        (None, Some(hex)) => from_hex(&hex).map(|b| Some(b.into())).map_err(|why| format!("`{name}_hex`: {why}")),
-        (None, None) => Ok(None),
-    }
+    Ok(from_json(name, text, hex)?.map(Bytes::from))
 }
 
 fn required(name: &str, text: Option<String>, hex: Option<String>) -> Result<Bytes, String> {
@@ -198,7 +192,7 @@ impl OperationForm {
             OperationForm::DeleteRange(form) => {
                 only("delete_range", &[("limit", form.limit.is_some()), ("reverse", form.reverse.is_some())])?;
                 let (tree, range) = form.range("delete_range")?;
-                Kind::DeleteRange(proto::DeleteRange { tree, range, limit: 0 })
+                Kind::DeleteRange(proto::DeleteRange { tree, range })
             }
             OperationForm::Scan(form) => {
                 let (limit, reverse) = (form.limit.unwrap_or(0), form.reverse.unwrap_or(false));

@@ -75,6 +75,8 @@ const KNOWN: &[(&str, &str, &str)] = &[
         "a NUL byte: the file is damaged, or UTF-16 was appended to it, as PowerShell does with >>",
         "write the file again, all of it as UTF-8",
     ),
+    // The bytes of `{"`, read as UTF-16.
+    ("\u{227b}", "UTF-8 that was appended to a file in UTF-16", "write the file again, all of it as UTF-8"),
     ("\u{a0}", "a no-break space (U+00A0)", BLANKS),
     ("\u{200b}", "an invisible character (U+200B)", "remove it"),
     ("\u{feff}", "a byte-order mark within the document", "remove it"),

@@ -301,6 +301,10 @@ impl Documents {
             (b';', State::Outside) => cause("a `;` after a document", "remove it"),
             (b'}', _) => cause("a `}` without its `{`", "remove it, or write the `{`"),
             (b']', State::Outside) => cause("a `]` without its `[`", "remove it, or write the `[` at the beginning"),
+            (b'"', _) if beginning.starts_with(b"\"{\"\"") => cause(
+                "a cell of a spreadsheet that holds JSON, with its quotes doubled",
+                r#"sed -E 's/^[^{]*//; s/[^}]*$//; s/""/"/g' FILE"#,
+            ),
             (b'"', _) if beginning.starts_with(b"\"{") => {
                 cause("a text that holds JSON, where a document belongs", "take it out of its text first: jq -r . FILE")
             }

@@ -27,6 +27,7 @@ const BINARY: &[(usize, &[u8], &str, &str)] = &[
     (0, b"ARROW1", "an Arrow file", "duckdb, pandas or polars write it as JSON lines"),
     (0, b"ORC", "an ORC file", "pandas or polars write it as JSON lines"),
     (0, b"Obj\x01", "an Avro file", "avro-tools tojson FILE"),
+    (0, b"{\\rtf", "a rich text (RTF) document", "save it as plain text"),
     (0, b"%PDF-", "a PDF document", NO_DATA),
     (0, b"bplist00", "a property list of macOS", "plutil -convert json -o - FILE"),
     (0, b"PK\x05\x06", "an empty zip archive", NO_DATA),

@@ -148,8 +148,13 @@ impl Source {
         };
         match way.contains("FILE") {
             true => {
+                let rounds = if way.contains("jq -c") {
+                    "\n        (jq 1.6 and older round integers of 16 digits or more)"
+                } else {
+                    ""
+                };
                 let way = way.replace("ENCODING", self.encoding).replace("FILE", &file);
-                format!("{way} | calamus {} - ...", self.command)
+                format!("{way} | calamus {} - ...{rounds}", self.command)
             }
             false => way.to_owned(),
         }

@@ -58,12 +58,19 @@ pub(super) struct Batches {
     /// The document that did not fit into the batch before, and the place after it.
     kept: Option<(Document, Place)>,
     ended: bool,
+    /// Documents that end by this byte are loaded already.
+    loaded: u64,
 }
 
 impl Batches {
     pub fn new(documents: Documents, source: Source, form: Form, limits: Limits, keys: Keys) -> Batches {
         assert!(limits.documents > 0, "a batch of no documents never ends");
-        Batches { documents, source, form, limits, keys, number: 0, kept: None, ended: false }
+        Batches { documents, source, form, limits, keys, number: 0, kept: None, ended: false, loaded: 0 }
+    }
+
+    /// The same without the documents that end by this byte. Only their keys are noted.
+    pub fn after(self, loaded: u64) -> Batches {
+        Batches { loaded, ..self }
     }
 
     /// Whether there was nothing but blanks.
@@ -121,6 +128,10 @@ impl Iterator for Batches {
                     return Some(Err(stopped));
                 }
             };
+            if place.offset <= self.loaded {
+                self.keys.note_loaded(&document.key, document.line);
+                continue;
+            }
             let size = (document.key.len() + document.value.len()) as u64;
             if !batch.documents.is_empty() && batch.bytes + size > self.limits.bytes as u64 {
                 self.kept = Some((document, place));

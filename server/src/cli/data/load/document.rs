@@ -5,7 +5,7 @@ use calamus_engine::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::cli::data::bytes::{from_hex, shorten};
+use crate::cli::data::bytes::{from_json, shorten};
 use crate::cli::data::input::{Found, json};
 
 /// What the lines of the file are.
@@ -102,7 +102,10 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Unfit> {
             let what = format!("field `{field}` is {}, a number with a fraction or an exponent", shown(raw));
             let is_whole = std::str::from_utf8(raw).is_ok_and(|text| text.parse::<f64>().is_ok_and(is_exact));
             let next = match is_whole {
-                true => format!("write it as an integer: jq -c '{0} |= floor' FILE", path(field)),
+                true => format!(
+                    "write it as an integer: jq -c '{0} |= (if . == floor and fabs < 9e15 then floor else . end)' FILE",
+                    path(field)
+                ),
                 false => ANOTHER_KEY.to_owned(),
             };
             return Err((what, next));
@@ -208,10 +211,10 @@ fn entry(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Unfit> {
     let form = "with --entries, lines are as `calamus scan --json` prints them; load documents with --key FIELD";
     let unfit = |what: String| (what, form.to_owned());
     let entry: Entry = serde_json::from_slice(text).map_err(|_| unfit("this is no entry of a tree".to_owned()))?;
-    let bytes = |name: &str, text: Option<String>, hex: Option<String>| match (hex, text) {
-        (Some(hex), _) => from_hex(&hex).map_err(|why| unfit(format!("`{name}_hex`: {why}"))),
-        (None, Some(text)) => Ok(text.into_bytes()),
-        (None, None) => Err(unfit(format!("there is neither `{name}` nor `{name}_hex`"))),
+    let bytes = |name: &str, text: Option<String>, hex: Option<String>| {
+        from_json(name, text, hex)
+            .map_err(unfit)?
+            .ok_or_else(|| unfit(format!("there is neither `{name}` nor `{name}_hex`")))
     };
     Ok((bytes("key", entry.key, entry.key_hex)?, bytes("value", entry.value, entry.value_hex)?))
 }

@@ -29,6 +29,13 @@ impl Keys {
         Keys { places: HashMap::new(), hasher: RandomState::new(), next, most: REMEMBERED }
     }
 
+    /// Notes a key that an earlier run has loaded, as long as there is room.
+    pub fn note_loaded(&mut self, key: &[u8], line: u64) {
+        if self.places.len() < REMEMBERED {
+            self.places.insert(self.hasher.hash_one(key), Last { line, batch: 0 });
+        }
+    }
+
     /// Notes where a key is; where it was before.
     pub fn note(&mut self, key: &[u8], here: Last) -> Option<Last> {
         if self.places.len() >= self.most {

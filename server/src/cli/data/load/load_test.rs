@@ -123,7 +123,7 @@ async fn what_is_no_document_is_named_with_one_line_and_one_cause_and_nothing_is
         (second("{\"id\":{}}"), "line 2", "is an object"),
         (second("{\"id\":\"\"}"), "line 2", "is empty"),
         (second("{\"id\":2.5}"), "line 2", "with a fraction"),
-        (second("{\"id\":2.0}"), "line 2", "jq -c '.id |= floor'"),
+        (second("{\"id\":2.0}"), "line 2", "jq -c '.id |= (if . == floor"),
         (second("{\"id\":{\"$oid\":\"5f\"}}"), "line 2", "jq -c '.id = .id.\"$oid\"'"),
         (second("{\"id\":{\"0\":1,\"1\":2}}"), "line 2", "orient"),
         (second("{\"type\":\"Feature\",\"properties\":{\"id\":2}}"), "line 2", "jq -c '.id = .properties.id'"),
@@ -142,8 +142,8 @@ async fn what_is_no_document_is_named_with_one_line_and_one_cause_and_nothing_is
         (second("{\"id\":\"\\ud800\"}"), "line 2", "half a character"),
         (second(&format!("{{\"id\":\"{}\"}}", "k".repeat(5000))), "line 2", "the limit of a key"),
         (format!("```json\n{LINES}```\n").into(), "line 1", "a code fence"),
-        (format!("[\n{{\"id\":1}},\n{{\"id\":2}},\n]").into(), "line 3", "a comma before `]`"),
-        (format!("[\n{{\"id\":1}}\n{{\"id\":2}}\n]").into(), "line 2", "a comma is missing"),
+        ("[\n{\"id\":1},\n{\"id\":2},\n]".to_owned().into(), "line 3", "a comma before `]`"),
+        ("[\n{\"id\":1}\n{\"id\":2}\n]".to_owned().into(), "line 2", "a comma is missing"),
         (b"[\n{\"id\":1}".into(), "line 2", "within an array"),
         (b"{\"id\":1}\n{\"id\":2,\"n\"".into(), "line 2", "no end"),
         (b"{\"data\":[{\"id\":1}],\"next\":2}".into(), "line 1", "jq -c '.data[]'"),
@@ -249,4 +249,38 @@ async fn a_transaction_may_be_saved_in_every_way_too() {
     fs::write(&file, "%PDF-1.7").unwrap();
     let failure = run(&fake, &["txn", file.to_str().unwrap()]).await.unwrap_err();
     assert!(failure.exit == Exit::Usage && failure.to_string().contains("a PDF document"), "{failure}");
+}
+
+#[tokio::test]
+async fn a_load_that_fails_ends_although_its_pipe_stays_open() {
+    let fake = Fake::start().await;
+    fake.state.lock().unwrap().refuse_after = Some(0);
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    std::io::Write::write_all(&mut writer, LINES.as_bytes()).unwrap();
+    let path = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
+    let line = ["load", &path, "--tree", "t", "--key", "id"];
+    let ended = tokio::time::timeout(std::time::Duration::from_secs(60), run(&fake, &line)).await;
+    assert_eq!(ended.expect("it does not wait for more lines").unwrap_err().exit, Exit::Failed);
+}
+
+#[test]
+fn integers_as_keys_and_values_of_a_transaction_keep_their_digits() {
+    let parse = |key: &str, value: &str| {
+        let put = format!(r#"{{"put": {{"tree": "\"key\": 1", "key": {key}, "value": {value}}}}}"#);
+        let text = format!(r#"{{"operations": [{put}, {{"add": {{"tree": "t", "key": "key", "amount": 5}}}}]}}"#);
+        crate::cli::data::txn::parse("in", text.as_bytes()).map(|txn| txn.request().clone())
+    };
+    let long = "123456789012345678901234567890";
+    assert_eq!(parse(long, "-7").unwrap(), parse(&format!("\"{long}\""), "\"-7\"").unwrap());
+    assert!(parse("1", "1e3").is_err());
+}
+
+#[tokio::test]
+async fn what_office_programs_and_mixed_encodings_make_is_named() {
+    let fake = Fake::start().await;
+    let mixed = [utf16("\u{feff}{\"id\":1}\r\n", false), b"{\"id\":2}\r\n".to_vec()].concat();
+    for (file, named) in [(&br#""{""id"":1}""#[..], "spreadsheet"), (br"{\rtf1\ansi}", "RTF"), (&mixed, "appended")] {
+        let said = load(&fake, file, &[]).await.1.unwrap();
+        assert!(said.contains(named), "{said}");
+    }
 }

@@ -27,12 +27,15 @@ use indicatif::{ProgressBar, ProgressStyle};
 use self::batches::{Batches, Limits};
 use self::document::Form;
 use self::keys::Keys;
-use self::position::Position;
+use self::position::{Position, PrefixHash};
 use self::summary::Summary;
-use super::input::{Documents, Input};
+use super::input::{Documents, Input, Place};
 use super::{DataArgs, next_step};
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure};
+
+/// A load that continues reads up to so much of what is loaded again, to know its keys.
+const READ_AGAIN_BYTES: u64 = 256 << 20;
 
 /// Options of `load`.
 #[derive(Clone, Debug, Args)]
@@ -120,15 +123,16 @@ pub(super) async fn load(client: &Client, args: &LoadArgs, input: Input) -> Resu
         };
     let bar = progress(args, &input, &position);
     let plain = match args.position.is_some() && input.is_plain {
-        true => Some(input.file().try_clone().map_err(|error| unreadable(args, &error))?),
+        true => Some(PrefixHash::new(input.file()).map_err(|error| unreadable(args, &error))?),
         false => None,
     };
     let sender = send::Sender { client, args, acknowledged, plain, bar: bar.clone() };
-    let (form, source, place) = (args.form(), input.source.clone(), position.place());
+    let (form, source, loaded) = (args.form(), input.source.clone(), position.offset);
+    let place = if loaded <= READ_AGAIN_BYTES { Place::default() } else { position.place() };
     let text = input.text(place.offset).map_err(|error| unreadable(args, &error))?;
     let documents = Documents::new(text, source.clone(), place, form.most_bytes());
     let limits = Limits::new(args.batch, args.clients);
-    let batches = |keys: Keys| Batches::new(documents, source, form, limits, keys);
+    let batches = |keys: Keys| Batches::new(documents, source, form, limits, keys).after(loaded);
     let (summary, stopped) = sender.send_all(batches, position).await;
     bar.finish_and_clear();
     finish(args, &summary, stopped)
@@ -171,6 +175,10 @@ fn finish(args: &LoadArgs, summary: &Summary, stopped: Option<Stopped>) -> Resul
         let text = if args.data.json() { format!("{}\n", summary.json()) } else { summary.text(&file) };
         return print(text.as_bytes(), Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown));
     };
+    if !args.data.json() {
+        // The failure is the answer, whether stdout takes this or not.
+        let _ = print(summary.same_key_text(), Exit::Done);
+    }
     let so_far = format!("{} documents are acknowledged", summary.documents);
     let again = match args.position.is_some() {
         true => "run the same command to go on where it stopped",

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::cli::data::input::Place;
 
@@ -31,29 +32,47 @@ pub(super) struct Position {
     /// It is within an array.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     in_array: bool,
-    /// FNV-1a of the first 64 KiB before `offset` and of the last: by these an input is known that was mended or grew after it.
+    /// XXH3-128 of all bytes before `offset`. With it, the input may be mended or grow after that byte.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     acknowledged_hash: Option<String>,
 }
 
-/// The hash of up to 64 KiB from this byte on.
-fn hash(input: &File, from: u64, to: u64) -> io::Result<u64> {
+/// Up to 64 KiB from this byte on.
+fn piece(input: &File, from: u64, to: u64) -> io::Result<Vec<u8>> {
     let length = usize::try_from((to - from).min(HASHED_BYTES)).expect("64 KiB at most");
     let mut bytes = vec![0; length];
     input.read_exact_at(&mut bytes, from)?;
-    Ok(fnv1a(&bytes))
+    Ok(bytes)
 }
 
-fn acknowledged_hash(input: &File, offset: u64) -> io::Result<String> {
-    let last = hash(input, offset.saturating_sub(HASHED_BYTES), offset)?;
-    Ok(format!("{:016x}{last:016x}", hash(input, 0, offset)?))
+/// A running hash of an input's beginning, so that each byte is read for it once.
+pub(super) struct PrefixHash {
+    input: File,
+    hasher: Xxh3,
+    hashed: u64,
+}
+
+impl PrefixHash {
+    pub fn new(input: &File) -> io::Result<PrefixHash> {
+        Ok(PrefixHash { input: input.try_clone()?, hasher: Xxh3::new(), hashed: 0 })
+    }
+
+    /// The hash of all bytes before `offset`, which must not decrease from call to call.
+    fn up_to(&mut self, offset: u64) -> io::Result<String> {
+        while self.hashed < offset {
+            let piece = piece(&self.input, self.hashed, offset)?;
+            self.hasher.update(&piece);
+            self.hashed += piece.len() as u64;
+        }
+        Ok(format!("{:032x}", self.hasher.digest128()))
+    }
 }
 
 impl Position {
     /// The beginning of a load of this file.
     pub fn of(input: &File, tree: &str, key: &str, cluster_id: &str) -> io::Result<Position> {
         let file_bytes = input.metadata()?.len();
-        let beginning_hash = format!("{:016x}", hash(input, 0, file_bytes)?);
+        let beginning_hash = format!("{:016x}", fnv1a(&piece(input, 0, file_bytes)?));
         let (tree, key, cluster_id) = (tree.to_owned(), key.to_owned(), cluster_id.to_owned());
         Ok(Position { format: FORMAT, file_bytes, beginning_hash, tree, key, cluster_id, ..Position::default() })
     }
@@ -89,24 +108,26 @@ impl Position {
         if is_plain && found.offset > found.file_bytes {
             return Err(format!("it is damaged: offset {} is after the end of the input", found.offset));
         }
-        let is_same = (found.file_bytes, &found.beginning_hash) == (begin.file_bytes, &begin.beginning_hash);
-        let is_continued = || {
+        if let Some(then) = found.acknowledged_hash.as_ref().filter(|_| is_plain && found.offset <= begin.file_bytes) {
             let now =
-                (is_plain && found.offset <= begin.file_bytes).then(|| acknowledged_hash(input, found.offset).ok());
-            found.acknowledged_hash.is_some() && now.flatten() == found.acknowledged_hash
-        };
-        if !is_same && !is_continued() {
-            if found.file_bytes != begin.file_bytes {
-                return differs("the input's size", &found.file_bytes.to_string(), &begin.file_bytes.to_string());
+                PrefixHash::new(input).and_then(|mut hash| hash.up_to(found.offset)).map_err(|e| e.to_string())?;
+            if now != *then {
+                return Err(format!(
+                    "the first {} lines of the input, which are loaded, have changed since",
+                    found.lines
+                ));
             }
+        } else if found.file_bytes != begin.file_bytes {
+            return differs("the input's size", &found.file_bytes.to_string(), &begin.file_bytes.to_string());
+        } else if found.beginning_hash != begin.beginning_hash {
             return differs("the hash of the input's beginning", &found.beginning_hash, &begin.beginning_hash);
         }
         Ok(Position { file_bytes: begin.file_bytes, beginning_hash: begin.beginning_hash, ..found })
     }
 
     /// Replaces the file: written beside, synced, renamed. `plain`: the input, if its bytes are its text.
-    pub fn save(&self, path: &Path, plain: Option<&File>) -> io::Result<()> {
-        let acknowledged_hash = plain.and_then(|input| acknowledged_hash(input, self.offset).ok());
+    pub fn save(&self, path: &Path, mut plain: Option<&mut PrefixHash>) -> io::Result<()> {
+        let acknowledged_hash = plain.as_mut().and_then(|hash| hash.up_to(self.offset).ok());
         let mut content = Position { acknowledged_hash, ..self.clone() };
         if plain.is_some() {
             // It may have grown while it was loaded.
@@ -176,12 +197,19 @@ mod tests {
         fs::write(&input, "{\"a\":1}\n{\"a\":2,}\n").unwrap();
         let file = || File::open(&input).unwrap();
         let of = || Position::of(&file(), "t", "id", "c").unwrap();
-        Position { offset: 8, lines: 1, ..of() }.save(&path, Some(&file())).unwrap();
+        Position { offset: 8, lines: 1, ..of() }.save(&path, Some(&mut PrefixHash::new(&file()).unwrap())).unwrap();
         fs::write(&input, "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").unwrap();
         assert_eq!(Position::resume(&path, of(), &file(), true).unwrap().offset, 8);
         fs::write(&input, "{\"a\":7}\n{\"a\":2}\n").unwrap();
-        assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("size"));
+        assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("have changed"));
         fs::write(&input, "{}").unwrap();
         assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("size"));
+
+        let mut long = vec![b' '; 300_000];
+        fs::write(&input, &long).unwrap();
+        Position { offset: 300_000, ..of() }.save(&path, Some(&mut PrefixHash::new(&file()).unwrap())).unwrap();
+        long[150_000] = b'x';
+        fs::write(&input, &long).unwrap();
+        assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("have changed"));
     }
 }

@@ -9,6 +9,7 @@
 //! is not acknowledged never waits.
 
 use std::collections::{BTreeMap, HashSet};
+use std::convert::Infallible;
 use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use calamus_client::proto::operation_result::Kind;
 use calamus_client::{Client, Committed, Session, Txn, TxnError};
 use indicatif::ProgressBar;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tonic::Code;
 
 use super::batches::{Batch, Batches, Document};
 use super::keys::Keys;
-use super::position::Position;
+use super::position::{Position, PrefixHash};
 use super::summary::SameKey;
 use super::{LoadArgs, Stopped, Summary};
 use crate::cli::data::bytes::escape;
@@ -31,6 +33,8 @@ use crate::cli::data::input::Place;
 const SAVE_EVERY: Duration = Duration::from_millis(250);
 /// So long a machine may sleep in the middle of a load.
 const SESSION_TTL: Duration = Duration::from_secs(86_400);
+/// The pause before another attempt to open a session.
+const OPEN_AGAIN: Duration = Duration::from_millis(100);
 /// A session has no more than 256 transactions under way.
 const CLIENTS_PER_SESSION: usize = 200;
 /// In place of the first batch that is not acknowledged: no more are sent.
@@ -42,7 +46,7 @@ pub(super) struct Sender<'a> {
     pub args: &'a LoadArgs,
     pub acknowledged: Option<File>,
     /// The input, if its position is kept and its bytes are its text.
-    pub plain: Option<File>,
+    pub plain: Option<PrefixHash>,
     pub bar: ProgressBar,
 }
 
@@ -77,7 +81,13 @@ impl Sender<'_> {
         std::thread::spawn(move || drop(tell_end.send(read(batches, &to_clients))));
         // Where there is nothing to load, nothing is written, no session either.
         let mut first = from_file.recv().await;
-        let sessions = if first.is_some() { self.sessions().await } else { Vec::new() };
+        let sessions = match &first {
+            None => Vec::new(),
+            Some(batch) => match self.sessions().await {
+                Ok(sessions) => sessions,
+                Err(error) => return (Summary::new(position.lines), Some(failed(batch, error))),
+            },
+        };
         let (to_account, from_clients) = mpsc::channel(clients);
         let from_file = Arc::new(Mutex::new(from_file));
         let mut tasks = tokio::task::JoinSet::new();
@@ -93,7 +103,10 @@ impl Sender<'_> {
         }
         drop((to_account, from_file));
         let mut account = Account::new(self, position, to_workers);
-        account.run(from_clients).await;
+        tokio::select! {
+            () = account.run(from_clients) => {}
+            never = keep_alive(&sessions) => match never {},
+        }
         while let Some(ended) = tasks.join_next().await {
             ended.expect("a worker does not panic");
         }
@@ -108,17 +121,43 @@ impl Sender<'_> {
         account.finish(begun)
     }
 
-    /// None if the cluster has no room for more: then a batch that is sent again may run again.
-    async fn sessions(&self) -> Vec<Session> {
-        let mut sessions = Vec::new();
-        for _ in 0..(self.args.clients as usize).div_ceil(CLIENTS_PER_SESSION) {
+    /// Opens the sessions, waiting for the cluster as long as a batch would. If it refuses one, the load warns and goes without.
+    async fn sessions(&self) -> Result<Vec<Session>, TxnError> {
+        let (mut sessions, begun) = (Vec::new(), Instant::now());
+        while sessions.len() < (self.args.clients as usize).div_ceil(CLIENTS_PER_SESSION) {
             match self.client.session_with(SESSION_TTL).await {
                 Ok(session) => sessions.push(session),
-                Err(_) => break,
+                Err(TxnError::NotCommitted(why)) if !matches!(why.code, Code::Unavailable | Code::DeadlineExceeded) => {
+                    let risk = "a batch that is sent again may overwrite a later line with the same key";
+                    let _ = writeln!(std::io::stderr(), "calamus: loading without a session ({why}): {risk}");
+                    break;
+                }
+                Err(_) if begun.elapsed().as_secs_f64() < self.args.give_up => tokio::time::sleep(OPEN_AGAIN).await,
+                // No document was sent, whatever became of the session.
+                Err(error) => return Err(TxnError::NotCommitted(error.failure().clone())),
             }
         }
-        sessions
+        Ok(sessions)
     }
+}
+
+/// Keeps the sessions from expiring while a pipe is silent.
+async fn keep_alive(sessions: &[Session]) -> Infallible {
+    loop {
+        tokio::time::sleep(SESSION_TTL / 24).await;
+        for session in sessions {
+            // An empty transaction: its outcome does not matter, and must not hold up later sequences.
+            if let Ok(pending) = session.begin(Txn::new()).await {
+                let _ = pending.run().await;
+                session.answered(pending.sequence());
+            }
+        }
+    }
+}
+
+fn failed(batch: &Batch, error: TxnError) -> Stopped {
+    let line = |document: Option<&Document>| document.map_or(0, |one| one.line);
+    Stopped::Batch { first_line: line(batch.documents.first()), last_line: line(batch.documents.last()), error }
 }
 
 /// Reads batches until the file or the readers of the channel are at an end.
@@ -156,7 +195,11 @@ impl Worker {
         loop {
             let batch = match first.take() {
                 Some(batch) => Some(batch),
-                None => from_file.lock().await.recv().await,
+                None => tokio::select! {
+                    batch = async { from_file.lock().await.recv().await } => batch,
+                    // A pipe may stay silent.
+                    _ = self.acknowledged.wait_for(|next| *next == STOPPED) => None,
+                },
             };
             let Some(batch) = batch else { return };
             let next = self.acknowledged.wait_for(|next| *next >= batch.after).await.map(|next| *next);
@@ -207,12 +250,7 @@ impl<'a> Account<'a> {
         while let Some(sent) = from_clients.recv().await {
             let counted = match sent.result {
                 Ok(ref done) => self.acknowledge(&sent, done),
-                Err(error) => {
-                    let line = |document: Option<&Document>| document.map_or(0, |one| one.line);
-                    let (first_line, last_line) =
-                        (line(sent.batch.documents.first()), line(sent.batch.documents.last()));
-                    Err(Stopped::Batch { first_line, last_line, error })
-                }
+                Err(error) => Err(failed(&sent.batch, error)),
             };
             if let Err(stopped) = counted {
                 // The first reason is the one to tell; batches under way are still counted.
@@ -279,7 +317,7 @@ impl<'a> Account<'a> {
         self.saved = Instant::now();
         let Some(path) = &self.sender.args.position else { return Ok(()) };
         let doing = || format!("write position file {}", path.display());
-        let saved = self.position.save(path, self.sender.plain.as_ref());
+        let saved = self.position.save(path, self.sender.plain.as_mut());
         saved.map_err(|error| Stopped::Io { doing: doing(), error })
     }
 

@@ -6,8 +6,10 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::data::bytes::{escape, set_json, shorten};
 
-/// So many documents that share a key are named.
-const NAMED: usize = 3;
+/// So many documents that share a key are named in JSON.
+const NAMED: usize = 10_000;
+/// And so many in text.
+const NAMED_IN_TEXT: usize = 3;
 
 /// A document that took the place of another one of the file.
 #[derive(Debug)]
@@ -86,16 +88,19 @@ impl Summary {
     }
 
     /// The documents that share a key, in one line of the summary.
-    fn same_key_text(&self) -> String {
+    pub fn same_key_text(&self) -> String {
         if self.same_key == 0 {
             return String::new();
         }
         let name = |same: &SameKey| {
+            if same.earlier_line == Some(same.line) {
+                return format!("{} (twice in line {})", shorten(&escape(&same.key)), same.line);
+            }
             let earlier = same.earlier_line.map_or("an earlier line".to_owned(), |line| format!("line {line}"));
             format!("{} (line {} after {earlier})", shorten(&escape(&same.key)), same.line)
         };
-        let named: Vec<String> = self.same_key_named.iter().map(name).collect();
-        let more = if self.same_key > named.len() as u64 { ", ..." } else { "" };
+        let named: Vec<String> = self.same_key_named.iter().take(NAMED_IN_TEXT).map(name).collect();
+        let more = if self.same_key > named.len() as u64 { ", ... (--json names more)" } else { "" };
         format!("same key           {} replaced an earlier one: {}{more}\n", self.same_key, named.join(", "))
     }
 

@@ -1,0 +1,57 @@
+//! What commands say beside their answer: what they wait for, and what would otherwise go unnoticed.
+
+use rustix::process::Signal;
+
+use crate::common::{Node, Process, run, stderr, wait_for};
+
+fn says(process: &Process, words: &str) {
+    wait_for(words, || process.read_log().contains(words).then_some(()));
+}
+
+#[test]
+fn commands_that_wait_say_for_what() {
+    let temp = tempfile::tempdir().unwrap();
+    let first = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let mut second =
+        Node::start(&temp.path().join("n2"), &["--name", "n2", "--listen", "127.0.0.1:0", "--join", &first.address]);
+    let start = |line: &[&str]| {
+        Process::start(&[line, &["--endpoints", &first.address]].concat(), &temp.path().join(line.concat()))
+    };
+    assert!(start(&["cluster", "wait", "--voters", "2"]).wait().success());
+    assert!(start(&["put", "t", "k", "v"]).wait().success());
+    says(&start(&["get", "t", "k", "--local", "--at-least-txn", "999"]), "txn 999 is not there yet");
+    let mut watch = start(&["watch", "t", "--from-oldest"]);
+    watch.line("a change", |_| Some(()));
+    second.process.end(Signal::KILL);
+    says(&watch, "there is no quorum");
+    says(&start(&["cluster", "wait"]), "calamus: waiting: ");
+    first.process.signal(Signal::STOP);
+    says(&start(&["cluster", "status"]), "waiting: no node has answered yet");
+}
+
+#[test]
+fn endpoints_of_two_clusters_are_refused() {
+    let temp = tempfile::tempdir().unwrap();
+    let nodes = ["a", "b"].map(|name| Node::bootstrap(&temp.path().join(name), name));
+    let both = format!("{},{}", nodes[0].address, nodes[1].address);
+    // A node that answers late is not waited for.
+    let refused = wait_for("both answer in time", || {
+        Some(run(&["trees", "--endpoints", &both])).filter(|output| !output.status.success())
+    });
+    let said = stderr(&refused);
+    assert!(said.contains("more than one cluster") && said.contains(&nodes[1].address), "{said}");
+}
+
+#[test]
+fn shared_keys_are_named_by_a_load_that_stops_and_by_the_one_that_continues() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let [file, position] = ["in", "position"].map(|name| temp.path().join(name).display().to_string());
+    for (last, named) in [("NaN", "7 (line 2 after line 1)"), ("7", "7 (line 3 after line 2)")] {
+        std::fs::write(&file, ["7", "7", last].map(|id| format!("{{\"id\":{id}}}\n")).concat()).unwrap();
+        let flags =
+            ["--tree", "t", "--key", "id", "--batch", "1", "--position", &position, "--endpoints", &node.address];
+        let said = String::from_utf8(run(&[&["load", &file], &flags[..]].concat()).stdout).unwrap();
+        assert!(said.contains(&format!(" 1 replaced an earlier one: {named}")), "{said}");
+    }
+}
