@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use calamus_engine::Engine;
 use calamus_engine::damage::DamagedPart;
+use calamus_engine::damage::FoundBy;
 use calamus_engine::error::StorageError;
 use calamus_engine::ids::{LogId, LogIndex, PageNumber, RaftId};
 use calamus_engine::scrub::RepairError;
@@ -74,6 +75,10 @@ pub(crate) async fn run(engine: Engine, core: Core, peers: Arc<Peers>) {
                     // Only two others or more are a quorum that can fill this node anew.
                     if fetched == Fetched::Gone && asked.members.len() >= 2 {
                         gone = Some(number);
+                    }
+                    if fetched == Fetched::Repaired && damage.found_by == FoundBy::Read {
+                        // A disk seldom loses one page alone, and the others keep the needed versions only for a while.
+                        engine.hurry_scrub();
                     }
                     fetched == Fetched::Repaired
                 }

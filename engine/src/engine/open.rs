@@ -373,7 +373,8 @@ pub(crate) fn open_store(
             return Err(OpenError::Damaged { directory: directory.to_path_buf(), damage });
         }
     };
-    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Write, options.map_bytes)?;
+    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Write, options.map_bytes)?
+        .rechecking(options.recheck_pages);
     let limits = StoreLimits { version_bytes: options.version_bytes_limit, split_policy: options.split_policy() };
     let blind = matches!(decision, Decision::FinishCheckpoint { .. })
         && !Faults::planted(options.faults.replay_stops_before_target);

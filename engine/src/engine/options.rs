@@ -46,6 +46,9 @@ pub struct EngineOptions {
     /// How much of the data file is mapped, in bytes: address space, and no memory. Pages behind it are read, which is
     /// slower. Where the process may not have so many addresses, it is less.
     pub map_bytes: u64,
+    /// Whether a page of the data file is verified whenever it is read after a few milliseconds without, and not only the first
+    /// time. That finds a page that the kernel has evicted and read back damaged, and costs a hash of 8 KiB. Nodes have it on.
+    pub recheck_pages: bool,
     /// Whether the engine runs checkpoints by itself, on a thread of its own. Deterministic tests call them.
     pub background: bool,
     /// How many bytes a second the scrub reads at most, see [`crate::scrub`]; 0 for no scrub but by
@@ -69,6 +72,7 @@ impl Default for EngineOptions {
             retention_bytes: 256 << 20,
             space: SpaceOptions::default(),
             map_bytes: 1 << 40,
+            recheck_pages: false,
             background: true,
             scrub_bytes_per_second: 16 << 20,
             scrub_pass: Duration::from_secs(24 * 3600),

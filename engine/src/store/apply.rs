@@ -68,6 +68,10 @@ pub enum Published {
     Decoded,
 }
 
+/// What to do when a replica and the leader differ.
+const WHOSE: &str = "This node's copy is damaged if the other followers have applied that frame: then remove its directory and \
+let it join again. If they stop at it too, the leader's copy is the damaged one: remove nothing, and restore a backup";
+
 /// Why a committed frame could not be applied. The node must stop.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -86,7 +90,7 @@ pub enum ApplyError {
     /// This replica's page is not the one that the leader changed.
     #[error(
         "page {page} differs from the leader's after frame {log_id}: its checksum should be {expected:016x} and is \
-         {found:016x}. This node's copy is damaged: remove its directory and let it join again"
+         {found:016x}. {WHOSE}"
     )]
     PageDiffers {
         /// The frame.
@@ -99,10 +103,7 @@ pub enum ApplyError {
         found: u64,
     },
     /// The pages agree, but their sum does not.
-    #[error(
-        "the state's digest after frame {log_id} is {found} and should be {expected}. This node's copy is damaged: \
-         remove its directory and let it join again"
-    )]
+    #[error("the state's digest after frame {log_id} is {found} and should be {expected}. {WHOSE}")]
     DigestDiffers {
         /// The frame.
         log_id: LogId,

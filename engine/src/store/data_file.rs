@@ -37,6 +37,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::PageSums;
+use super::recheck::Recheck;
 use crate::alloc;
 use crate::btree::PageRef;
 use crate::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
@@ -70,6 +71,8 @@ pub(crate) struct DataFile {
     map: Option<FileMap>,
     map_bytes: u64,
     verified: PageBits,
+    /// Without it, a page stays verified.
+    recheck: Option<Recheck>,
     /// What each page must hold.
     sums: PageSums,
     /// Which pages do not.
@@ -109,7 +112,12 @@ impl DataFile {
         let map_bytes = map.as_ref().map_or(0, FileMap::bytes);
         let (verified, sums, register) = (PageBits::default(), PageSums::default(), Register::default());
         let (offers, unreadable, pages_at_open) = Default::default();
-        Ok(Self { file, map, map_bytes, verified, sums, register, offers, unreadable, pages_at_open })
+        Ok(Self { file, map, map_bytes, verified, recheck: None, sums, register, offers, unreadable, pages_at_open })
+    }
+
+    /// The same, which verifies mapped pages again if `wanted`.
+    pub(crate) fn rechecking(self, wanted: bool) -> Self {
+        Self { recheck: wanted.then(Recheck::new), ..self }
     }
 
     /// Declares that the file holds a finished checkpoint of `page_count` pages. Fails if it is too short for that.
@@ -134,7 +142,11 @@ impl DataFile {
         if let Some(map) = &self.map
             && self.verified.contains(number)
         {
-            return Ok(PageRef::Mapped(map.page(number)));
+            let page = map.page(number);
+            let is_sound = || self.sums.get(number) == Some(page.checksum()) && checksum::verify(number, page);
+            if self.recheck.as_ref().is_none_or(|recheck| recheck.passes(number, is_sound)) {
+                return Ok(PageRef::Mapped(page));
+            }
         }
         self.read_first(number)
     }

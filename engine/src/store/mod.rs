@@ -25,6 +25,7 @@ mod marks;
 mod memory;
 mod new_pages;
 mod proof;
+mod recheck;
 mod state;
 mod sums;
 

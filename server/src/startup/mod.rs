@@ -85,6 +85,7 @@ fn patience(config: &NodeConfig) -> Duration {
 
 fn options(config: &NodeConfig) -> Result<EngineOptions, Failure> {
     let mut options = EngineOptions::default();
+    options.recheck_pages = true;
     options.space = config.space()?;
     options.checkpoint_journal_bytes = u64::from(config.checkpoint_mib) << 20;
     options.version_bytes_limit = (config.versions_mib as usize) << 20;

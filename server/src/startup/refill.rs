@@ -14,6 +14,8 @@
 //! Why nothing that was acknowledged is lost:
 //! - What a quorum has acknowledged, every other quorum has, too. One answers without this node: so it has all, whatever was
 //!   in the damaged files. Its leader was elected by a quorum that has it.
+//! - That quorum has also *applied* it. A frame from a damaged leader stops every follower, and each takes itself for the damaged
+//!   one. They answer between two starts, but none gets past that frame: so none gives up its sound files.
 //! - The votes of this node are not known any more. They were given under a raft id that is never used again: the new one has
 //!   promised nothing. It votes only once it has everything, and the change that lets it vote takes the old id out; that
 //!   change needs a quorum of the voters of before, among whom the old id does not answer.
@@ -36,6 +38,7 @@ use std::time::Duration;
 use calamus_engine::OpenError;
 use calamus_engine::env::Disk;
 use calamus_engine::error::StorageError;
+use calamus_proto::v1::{NodeStatus, Position};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -259,6 +262,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
 /// Waits until a quorum that has a leader answers without this node; why there is none.
 async fn led(known: &Known, hosts: &[String], patience: Duration) -> Result<Joined, String> {
     let until = Instant::now() + patience;
+    let mut committed = None;
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let others = join::ask_for(hosts, left, known.cluster()).await;
@@ -267,18 +271,27 @@ async fn led(known: &Known, hosts: &[String], patience: Duration) -> Result<Join
         if known.cluster().is_none_or(|cluster| cluster.0 != others.cluster_id) {
             return Err(format!("{} belongs to another cluster, and no node of its own answers", others.host));
         }
-        if others.is_led {
+        if others.is_led && quorum_applies(&others.members, &mut committed) {
             return Ok(others);
         }
         if Instant::now() >= until {
             return Err(
-                "too few of the other voters answer: they have no quorum without this node, so its files may be \
+                "too few of the other voters answer and apply the log: they have no quorum without this node, so its files may be \
                         the only ones with what was acknowledged"
                     .to_owned(),
             );
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Whether a quorum has applied what was `committed` when this was first asked.
+fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
+    let index = |at: Option<Position>| at.map_or(0, |at| at.index);
+    let newest = members.iter().map(|member| index(member.committed).max(index(member.applied))).max();
+    let wanted = *committed.get_or_insert(newest.unwrap_or(0));
+    let voters = members.iter().filter(|member| member.voter);
+    voters.clone().filter(|voter| !voter.unreachable && index(voter.applied) >= wanted).count() > voters.count() / 2
 }
 
 /// Whether the cluster waits for this very node.
@@ -330,6 +343,16 @@ mod tests {
             assert_eq!(names(dir.path()), ["damaged-1", "first-start", "lock"]);
             assert_eq!(names(&dir.path().join("damaged-1")), FILES);
         }
+    }
+
+    #[test]
+    fn a_follower_that_stops_at_the_same_frame_is_no_reason_to_refill() {
+        let at =
+            |index| NodeStatus { voter: true, applied: Some(Position { term: 1, index }), ..NodeStatus::default() };
+        let this = NodeStatus { voter: true, unreachable: true, ..NodeStatus::default() };
+        let mut committed = None;
+        assert!(!quorum_applies(&[this.clone(), at(9), at(8)], &mut committed));
+        assert!(quorum_applies(&[this, at(20), at(9)], &mut committed), "it only lagged");
     }
 
     #[test]

@@ -168,3 +168,23 @@ fn a_node_whose_data_file_is_cut_short_says_so_and_is_filled_again_by_its_next_s
     wait_until_it_has(&Node::start(&dirs[2], &[]), "k");
     assert!(dirs[2].join("damaged-1").exists());
 }
+
+#[test]
+fn a_leader_builds_nothing_on_a_page_that_rots_after_it_was_read() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dirs, nodes, data) = with_one_stopped(temp.path());
+    let leader = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
+    let succeeds =
+        |line: &[&str]| run(&[line, &["--endpoints", &leader.address]].concat()).status.success().then_some(());
+    wait_until_it_has(&leader, "k");
+    for page in 2..data.metadata().unwrap().len() / 8192 {
+        data.write_all_at(b"damage", page * 8192 + 4000).unwrap();
+    }
+    wait_for("it leads", || succeeds(&["cluster", "transfer", "n3"]));
+    wait_for("a write into the same page", || succeeds(&["put", "t", "next", "v"]));
+    for follower in &nodes[..2] {
+        wait_until_it_has(follower, "next");
+        assert!(!follower.process.read_log().contains("differs"));
+    }
+    wait_for("the repair", || leader.process.read_log().contains("a damaged page is repaired").then_some(()));
+}
