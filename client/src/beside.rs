@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use calamus_proto::v1::{Consistency, ListTreesRequest, ReadPoint};
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 
 use crate::client::{Client, ReadFrom};
 use crate::discovery::Discovery;
 use crate::known::Left;
+use crate::nodes::Node;
+use crate::outcome::ReadError;
 
 /// The first wait before a node that was left is asked again; it doubles up to the last.
 const RETURN_AFTER: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
@@ -22,15 +25,34 @@ const IDLE_FRESH_FOR: Duration = Duration::from_secs(60);
 const BEHIND: Duration = Duration::from_secs(3);
 
 impl Client {
-    /// Lets later reads leave a node that has answered with old data, unless the caller asks for this node alone.
-    pub(crate) fn leave_if_behind(&self, address: &str, point: Option<&ReadPoint>) {
-        if point.is_some_and(|point| Duration::from_micros(point.age_micros) > BEHIND) {
-            let is_named =
-                self.options().read_from == ReadFrom::Endpoints && self.discovery().known().seeds() == [address];
-            if !is_named {
-                self.discovery().leave(address, Left::ByReads);
-            }
+    /// A read whose answer says which node gave it and how old it may be. If that node has fallen behind, another is asked.
+    pub(crate) async fn read_recent<T, F>(
+        &self,
+        call: impl Fn(Node, Duration) -> F,
+        stood: impl Fn(&T) -> (&str, Option<&ReadPoint>),
+    ) -> Result<T, ReadError>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let first = self.read(&call).await?;
+        let (address, point) = stood(&first);
+        if !self.leave_if_behind(address, point) {
+            return Ok(first);
         }
+        let age = |answer: &T| stood(answer).1.map(|point| point.age_micros);
+        let second = Box::pin(timeout(SOON, self.read(&call))).await.ok().and_then(Result::ok);
+        Ok(second.filter(|second| age(second) < age(&first)).unwrap_or(first))
+    }
+
+    /// Lets reads leave a node that has answered with old data, unless the caller asks for this node alone. Whether they do.
+    pub(crate) fn leave_if_behind(&self, address: &str, point: Option<&ReadPoint>) -> bool {
+        let is_named =
+            || self.options().read_from == ReadFrom::Endpoints && self.discovery().known().seeds() == [address];
+        let leaves = point.is_some_and(|point| Duration::from_micros(point.age_micros) > BEHIND) && !is_named();
+        if leaves {
+            self.discovery().leave(address, Left::ByReads);
+        }
+        leaves
     }
 }
 

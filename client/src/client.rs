@@ -270,11 +270,10 @@ impl Client {
             let request = request.clone();
             async move {
                 let got = node.kv().get(node.ours(request)).await?.into_inner();
-                self.leave_if_behind(&node.address, got.read_point.as_ref());
-                Ok(got)
+                Ok((node.address, got))
             }
         };
-        self.read(call).await
+        Ok(self.read_recent(call, |(address, got)| (address, got.read_point.as_ref())).await?.1)
     }
 
     /// Lists the trees; the system's (`$...`) only on request.

@@ -62,8 +62,14 @@ impl RangeDelete {
     /// As [`Client::txn`]. Called again, it goes on with the same part; so does a new delete of [`Self::rest`].
     pub async fn next_part(&mut self) -> Result<bool, TxnError> {
         let Some(range) = self.rest.clone() else { return Ok(false) };
+        let mut reopen = false;
+        if let Some(session) = self.session.as_ref().filter(|session| !session.unanswered().is_empty()) {
+            // The last part ended unknown. Once its session is closed, no copy of it runs.
+            session.close().await?;
+            (self.session, reopen) = (None, true);
+        }
         let SplitResponse { first, rest } = self.split(range.clone()).await?;
-        if self.parts == 0 && rest.is_some() && self.session.is_none() {
+        if (self.parts == 0 || reopen) && rest.is_some() && self.session.is_none() {
             // A cluster that is short of space opens no session, and needs the delete all the more.
             self.session = self.client.session().await.ok();
         }

@@ -79,8 +79,8 @@ impl Client {
                 Ok((node.address, first, chunks, running))
             }
         };
-        let (address, first, chunks, running) = self.read(begin).await?;
-        self.leave_if_behind(&address, first.read_point.as_ref());
+        let (address, first, chunks, running) =
+            self.read_recent(begin, |(address, first, ..)| (address, first.read_point.as_ref())).await?;
         let read_point = first.read_point.clone().unwrap_or_default();
         let gap = self.options().attempt_timeout;
         let first = futures::stream::iter(first.entries.into_iter().map(Ok));

@@ -129,7 +129,8 @@ impl StorageError {
     /// nobody knows what is on the disk, whatever the reason was.
     #[must_use]
     pub(crate) fn wants_space(&self) -> bool {
-        self.is_no_space() && !self.is_of_sync()
+        // No space that is freed lifts a limit on the size of files: a new process may have another.
+        self.is_no_space() && !self.is_of_sync() && !matches!(self, Self::Io { kind: ErrorKind::FileTooLarge, .. })
     }
 
     fn is_of_sync(&self) -> bool {

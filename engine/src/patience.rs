@@ -7,7 +7,6 @@
 //! | the call says | the journal |
 //! | --- | --- |
 //! | no space, no inode, or a quota is used up | draws on the reserve as long as that has any, then waits |
-//! | a file may not grow | waits |
 //! | too many open files, no memory | waits |
 //! | anything else, and whatever a sync says | stops |
 //!
@@ -44,7 +43,7 @@ const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 200 });
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Shortage {
-    /// Space on the disk, or what a quota or a limit on the size of files leaves of it.
+    /// Space on the disk, or what a quota leaves of it.
     Space,
     /// Open files, of the process or of the whole machine.
     OpenFiles,

@@ -51,7 +51,6 @@
 //! the reserve is used up, a frame that was accepted has no space after all. Then it waits: the journal tries again to
 //! make its segment, the checkpoint is tried again, and neither is a failure. Nothing of it is acknowledged meanwhile.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -200,7 +199,7 @@ pub struct DiskFull {
 /// Why there is no space where the file system has some.
 fn limit(free: Option<u64>, needed: u64) -> &'static str {
     let has_some = free.is_some_and(|free| free > needed.saturating_mul(2));
-    if has_some { "; a quota, or a limit on the number or size of files, may leave less than that" } else { "" }
+    if has_some { "; a quota, or a limit on the number of files, may leave less than that" } else { "" }
 }
 
 /// What may be tried, at a level.
@@ -260,10 +259,9 @@ impl Reserve {
     }
 
     /// Gives up at least `bytes` for a call that failed so, if that is for want of space and there is something to give:
-    /// then the call may be made again. A limit on the size of one file leaves no more when others are shorter.
+    /// then the call may be made again.
     pub(crate) fn relieves(&self, error: &StorageError, bytes: u64) -> bool {
-        let is_of_one_file = matches!(error, StorageError::Io { kind: ErrorKind::FileTooLarge, .. });
-        error.wants_space() && !is_of_one_file && self.give(bytes.max(self.piece())) > 0
+        error.wants_space() && self.give(bytes.max(self.piece())) > 0
     }
 
     /// Makes a call that writes, and makes it again as long as it finds no space and the reserve has some.

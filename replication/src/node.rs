@@ -167,6 +167,12 @@ impl Node {
         }
     }
 
+    /// Where the operator has said that other members are.
+    #[must_use]
+    pub fn members_at(&self) -> &[String] {
+        &self.inner.config.members_at
+    }
+
     /// Who runs transactions: another node, or `None` for this one.
     async fn leader_for_txn(&self) -> Result<Option<LeaderInfo>, TxnError> {
         match self.some_leader().await {

@@ -57,7 +57,7 @@ pub(crate) async fn run(engine: Engine, core: Core, peers: Arc<Peers>) {
             continue;
         }
         round = round.wrapping_add(1);
-        let (mut repaired, mut gone) = (false, None);
+        let (mut repaired, mut gone, mut undecided) = (false, None, false);
         for damage in engine.damaged() {
             let mut members: Vec<RaftId> = core
                 .membership()
@@ -72,6 +72,8 @@ pub(crate) async fn run(engine: Engine, core: Core, peers: Arc<Peers>) {
             repaired |= match damage.part {
                 DamagedPart::Page(number) => {
                     let fetched = asked.page(number).await;
+                    // Pages whose checksums are unknown are right or wrong together: the other may be the wrong one.
+                    undecided |= fetched == Fetched::NotYet;
                     // Only two others or more are a quorum that can fill this node anew.
                     if fetched == Fetched::Gone && asked.members.len() >= 2 {
                         gone = Some(number);
@@ -88,7 +90,7 @@ pub(crate) async fn run(engine: Engine, core: Core, peers: Arc<Peers>) {
         }
         wait = if repaired { LOOK } else { (wait * 2).min(LONGEST) };
         let applied = engine.applied().log_id;
-        let is_stuck = !repaired && applied < engine.log_state().last && !core.leads_a_quorum();
+        let is_stuck = !repaired && !undecided && applied < engine.log_state().last && !core.leads_a_quorum();
         match (gone.filter(|_| is_stuck), stalled) {
             (None, _) => stalled = None,
             (Some(number), Some((at, since))) if at == applied => {
@@ -133,7 +135,9 @@ impl Asked<'_> {
                 }
             };
             // Where several pages are right or wrong together, another choice of each in every round.
-            let first = self.round.wrapping_mul(number.0 as usize + 1) % copies.len().max(1);
+            // Every other round begins with the oldest, from the peer's data file: a node that was away needs that one.
+            let count = copies.len().max(1);
+            let first = if self.round % 2 == 1 { count - 1 } else { rand::random_range(0..count) };
             copies.rotate_left(first);
             for copy in copies {
                 let engine = self.engine.clone();

@@ -157,7 +157,7 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
         *seen = before;
         if let Ok(answer) = commit(Kind::Put(put)).await {
             *seen = now;
-            warn!(txn = answer.txn_id, "a clock was set back: transactions before this one are dated {error}");
+            warn!(txn = answer.txn_id, "a clock was set back: transactions before this one are dated {error} of it");
         }
     } else if set_back_from(node).is_some_and(|from| from <= now)
         && let Ok(answer) = commit(Kind::Delete(Delete { tree, key })).await

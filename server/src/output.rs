@@ -346,7 +346,12 @@ mod tests {
         let lines = Lines::start("test", place.clone(), notice).unwrap();
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
         let sent = 3 * QUEUE_BYTES as u64 / 1000;
-        for _ in 0..sent {
+        // If the thread took its first text from a full queue, there would be two gaps.
+        lines.push(&line);
+        while !lines.shared.queue.lock().writing {
+            std::thread::yield_now();
+        }
+        for _ in 1..sent {
             lines.push(&line);
         }
         lines.finish(Duration::from_millis(1), LONG);

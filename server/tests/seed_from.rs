@@ -177,3 +177,18 @@ fn what_cannot_be_meant_is_refused_and_changes_nothing() {
     std::fs::write(&wished, "backup:gone\n").expect("it may be written");
     bed.start("n2", &[]).ready();
 }
+
+#[test]
+fn a_node_that_is_being_filled_leads_its_clients_to_the_others() {
+    let mut bed = Bed::in_a_directory();
+    bed.first = None;
+    bed.first.insert(bed.start("n1", &["--seed-mib-s", "1"])).ready();
+    (42..100).for_each(|number| bed.put(number));
+    let node = bed.start("n2", &["--join", bed.address()]);
+    wait_for("it names the other node while it is filled", || {
+        let all: Value =
+            serde_json::from_str(&good(&["cluster", "status", "--json", "--endpoints", &node.address])).ok()?;
+        (all["nodes"][0]["name"] == "n1" && all["nodes"][1]["seeding"].is_object()).then_some(())
+    });
+    assert!(good(&["get", "t", "key1", "--endpoints", &node.address]).starts_with("00000001"));
+}

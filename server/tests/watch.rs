@@ -237,3 +237,16 @@ fn a_watch_from_a_number_that_is_not_there_yet_says_so_and_begins_there() {
     assert!(shown.starts_with("4\t") && shown.ends_with("\t4"), "{shown}");
     assert_eq!(watch.wait().code(), Some(0));
 }
+
+#[tokio::test]
+async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
+    use calamus_client::{Client, Options, WatchEvent, WatchOptions};
+    const WRITES: u64 = 40;
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let client = Client::connect([&node.address], Options::default()).await.unwrap();
+    let mut watch = client.watch("t", WatchOptions::default());
+    (0..WRITES).for_each(|number| put(&node, "t", "k", &number.to_string()));
+    let event = watch.next_event().await.unwrap();
+    assert!(matches!(&event, WatchEvent::Began(at) if at.txn_id < WRITES), "{event:?}");
+}

@@ -2,19 +2,22 @@
 //!
 //! The call returns at once, and a task asks how far the cluster is. What this client changes meanwhile would be before that
 //! place or behind it, by chance: so its changes wait until the place is known, which takes about one round trip.
+//!
+//! If the caller blocks its thread after the call, the task may not run. Then a thread asks in its place.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use super::Position;
-use crate::client::Client;
+use crate::client::{Client, Options};
 use crate::outcome::{Failure, ReadError};
 use crate::read::ReadAs;
 use crate::retry::TIMEOUT;
@@ -23,6 +26,11 @@ use crate::retry::TIMEOUT;
 const MOST: Duration = Duration::from_secs(5);
 /// The wait before the cluster is asked again, after a read that ran to its deadline.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+/// A task that has not run for so long is blocked.
+const BLOCKED: Duration = Duration::from_millis(10);
+/// Bounds the threads that stand by for such tasks.
+static STAND_INS: Semaphore = Semaphore::const_new(64);
 
 /// The watches of a client whose place is being found out.
 #[derive(Debug, Default)]
@@ -90,13 +98,17 @@ impl Begin {
         let (client, failure) = (client.clone(), Arc::new(Mutex::new(None)));
         let mut beginning = Some(client.discovery().beginnings.begin());
         let last = failure.clone();
+        let (not_running, mut found) = stand_in(&client);
         let place = runtime.spawn(async move {
+            drop(not_running);
+            if let Ok(position) = found.try_recv() {
+                return position;
+            }
             loop {
-                let refused = match client.trees(ReadAs::linearizable(), false).await {
-                    Ok(answer) => {
-                        let point = answer.read_point.unwrap_or_default();
+                let refused = match newest(&client).await {
+                    Ok(position) => {
                         drop(beginning);
-                        return Position { database_id: String::new(), timeline: point.timeline, txn_id: point.txn_id };
+                        return position;
                     }
                     Err(ReadError(refused)) => refused,
                 };
@@ -126,6 +138,36 @@ impl Begin {
             }
         }
     }
+}
+
+async fn newest(client: &Client) -> Result<Position, ReadError> {
+    let point = client.trees(ReadAs::linearizable(), false).await?.read_point.unwrap_or_default();
+    Ok(Position { database_id: String::new(), timeline: point.timeline, txn_id: point.txn_id })
+}
+
+/// Starts a thread that asks for the place, unless the sender is dropped within [`BLOCKED`]. It needs connections of its own:
+/// those of `client` belong to the blocked runtime. If anything fails, the task asks when it runs.
+fn stand_in(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Position>) {
+    let ((not_running, runs), (tell, found)) = (mpsc::channel(), oneshot::channel());
+    let (addresses, cluster) = {
+        let known = client.discovery().known();
+        (known.addresses(true), known.topology.cluster_id.clone())
+    };
+    let ask = async move {
+        let own = Client::connect(addresses, Options { deadline: MOST, ..Options::default() }).await.ok()?;
+        tell.send(newest(&own).await.ok().filter(|_| own.topology().cluster_id == cluster)?).ok()
+    };
+    if let Ok(permit) = STAND_INS.try_acquire() {
+        let _ = std::thread::Builder::new().name("calamus-watch".to_owned()).spawn(move || {
+            if runs.recv_timeout(BLOCKED) == Err(RecvTimeoutError::Timeout)
+                && let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build()
+            {
+                runtime.block_on(ask);
+            }
+            drop(permit);
+        });
+    }
+    (not_running, found)
 }
 
 impl Drop for Begin {

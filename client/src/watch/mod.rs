@@ -134,7 +134,8 @@ impl Client {
     ///
     /// With [`WatchFrom::Now`], what is committed behind this call comes, however late [`Watch::next`] is called: a task of the
     /// runtime asks at once how far the cluster is, and changes that this client (or a clone) makes meanwhile wait for that.
-    /// What another client commits in this moment may be before the beginning; to be sure, wait for [`WatchEvent::Began`] before
+    /// What another client commits within that round trip (some 10 ms more if the caller blocks) may be
+    /// before the beginning; to be sure, wait for [`WatchEvent::Began`] before
     /// you tell that client to begin. Outside of a runtime, the watch begins with the first [`Watch::next`].
     ///
     /// ```no_run

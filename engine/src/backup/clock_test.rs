@@ -167,3 +167,17 @@ fn a_last_backup_by_a_clock_that_is_behind_hides_no_earlier_moment() {
     rig.full();
     rig.assert_restores(&moments, "behind at the end");
 }
+
+#[test]
+fn a_long_pause_after_a_correction_is_not_taken_for_one() {
+    let mut rig = Rig::new();
+    for error in [3_600, 0] {
+        rig.time.set_wrong_by(error);
+        rig.write();
+    }
+    rig.time.pass(DAY);
+    let moment = (rig.time.wall_micros() - 1, rig.life.now().txn_id);
+    rig.write();
+    rig.full();
+    rig.assert_restores(&[moment], "idle for a day");
+}

@@ -158,7 +158,7 @@ impl Core {
             level: SpaceLevel::Normal,
         };
         let mut space = space.judge(&self.options.space, largest);
-        // Free bytes are not all: a quota, a limit on the size of files or a file system that copies on each write may leave
+        // Free bytes are not all: a quota or a file system that copies on each write may leave
         // less. So what found no space counts, whatever the file system says.
         if store.journal.waits_for() == Some(Shortage::Space) {
             space.level = SpaceLevel::Full;

@@ -278,7 +278,8 @@ pub(super) fn write_rebuilt(shared: &Shared, rebuilt: &Rebuilt) -> Result<bool, 
     if shared.state.lock().index.log_id(rebuilt.before.index) != Some(rebuilt.before) {
         return Ok(false);
     }
-    put(shared, rebuilt.segment, rebuilt.offset, &[&rebuilt.bytes])
+    // Only the header's disk block has no frames. Those may be the only copy, and the read error temporary.
+    put(shared, rebuilt.segment, rebuilt.offset, &[&rebuilt.bytes], rebuilt.offset == 0)
 }
 
 /// Whether this is, byte for byte, the frame that the index has.
@@ -303,11 +304,12 @@ pub(super) fn write_again(shared: &Shared, frame: &Frame) -> Result<bool, Storag
         }
         state.geometry.place(state.index.get(frame.log_id().index).expect("it is ours").position)
     };
-    put(shared, segment, offset, &[frame.header(), frame.payload().bytes()])
+    put(shared, segment, offset, &[frame.header(), frame.payload().bytes()], true)
 }
 
-/// Writes and syncs, as the journal's thread does: an error stops the journal. `false` if it has to wait for a later group.
-fn put(shared: &Shared, segment: u64, offset: u64, parts: &[&[u8]]) -> Result<bool, StorageError> {
+/// Writes and syncs, as the journal's thread does: an error stops the journal. `false` if it has to wait for a later group,
+/// or if an unreadable disk block is in the way that it may not erase.
+fn put(shared: &Shared, segment: u64, offset: u64, parts: &[&[u8]], may_erase: bool) -> Result<bool, StorageError> {
     let path = segment_path(&shared.directory, segment);
     let file = shared.patience.persist(|| shared.disk.open(&path, OpenMode::Write))?;
     let parts: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
@@ -318,7 +320,8 @@ fn put(shared: &Shared, segment: u64, offset: u64, parts: &[&[u8]]) -> Result<bo
         edges.dedup();
         edges.retain(|at| file.read_at(&mut [0], *at).is_err_and(|error| error.is_unreadable()));
         let Some(last) = edges.last() else { return Err(error) };
-        if !has_group_from(&shared.state.lock(), shared.geometry.position(segment, *last).0 + BLOCK_BYTES) {
+        if !may_erase || !has_group_from(&shared.state.lock(), shared.geometry.position(segment, *last).0 + BLOCK_BYTES)
+        {
             return Ok(false);
         }
         for at in edges {

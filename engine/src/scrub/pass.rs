@@ -173,8 +173,13 @@ pub(super) fn page_count(store: &Store, checkpointed: crate::ids::TxnId) -> Resu
 fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), Ended> {
     let mut from = LogIndex(0);
     while let Some(piece) = store.journal.look_at_disk(from, PIECE_BYTES)? {
+        let position_before = |index: LogIndex| store.journal.position(LogIndex(index.0.checked_sub(1)?));
         for Damage { part, .. } in store.data.register().list() {
-            let was_read = matches!(part, DamagedPart::Frame(log_id) if (from..piece.next).contains(&log_id.index));
+            let was_read = match part {
+                DamagedPart::Frame(log_id) => (from..piece.next).contains(&log_id.index),
+                DamagedPart::Block(at) => (position_before(from)..position_before(piece.next)).contains(&Some(at)),
+                _ => false,
+            };
             if was_read && piece.bad.iter().all(|bad| bad.part != part) {
                 store.data.register().clear(part, "the scrub does not find it any more");
             }

@@ -207,7 +207,11 @@ impl Store {
             read => read.is_ok(),
         };
         for (number, bytes) in (first.0..).map(PageNumber).zip(buffer.as_chunks_mut::<PAGE_BYTES>().0) {
-            if !was_read || self.data.register().has_page(number) || !checksum::verify(number, Page::from_ref(bytes)) {
+            let page = Page::from_ref(bytes);
+            // An erased page and an old one pass their own checksum.
+            let is_expected =
+                self.data.sums().get(number).map_or(page.checksum() != 0, |known| known == page.checksum());
+            if !was_read || !is_expected || self.data.register().has_page(number) || !checksum::verify(number, page) {
                 self.copy_suspect(number, bytes)?;
             }
         }

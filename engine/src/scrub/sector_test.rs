@@ -221,3 +221,27 @@ fn offline_replay_loses_only_the_unreadable_page() {
     let state = OfflineState::open(&(Arc::new(disk) as Arc<dyn Disk>), place(), Some(LogIndex(3))).expect("opens");
     assert!(state.page(leaf).is_err() && state.trees().is_ok());
 }
+
+#[test]
+fn the_scrub_erases_no_frame_that_it_cannot_read_for_a_while() {
+    let (disk, _) = BadDisk::filled();
+    let engine = disk.engine();
+    (3..43).for_each(|round| drop(put(&engine, round, 10)));
+    for index in [3, 20] {
+        let (file, offset) = place_of(&engine, LogIndex(index));
+        disk.spoil(&file, offset - 1);
+    }
+    engine.scrub_now().expect("works");
+    disk.1.lock().clear();
+    engine.scrub_now().expect("works");
+    assert_eq!(engine.read_frames(LogIndex(0), LogIndex(43), 1 << 30).expect("all are there").len(), 43);
+    assert_eq!(parts(&engine), []);
+}
+
+#[test]
+fn a_seeding_or_backup_does_not_take_an_erased_page_for_a_free_one() {
+    let (disk, leaf) = BadDisk::filled();
+    let file = disk.0.open(&data(), OpenMode::Write).expect("there");
+    file.write_zeros(byte_of(leaf.0), PAGE_BYTES as u64).expect("works");
+    assert!(!seeds(&disk.engine()));
+}

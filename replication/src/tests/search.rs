@@ -14,7 +14,8 @@ use crate::options::NodeConfig;
 const ENTRIES: u64 = 200;
 
 /// A leader of three with a long log starts again and is elected once more, by peers that say with their votes that they have
-/// `said` entries, and have `entries`; waits until it leads. Returns what the first peer got since.
+/// `said` entries, and have `entries`; waits until it leads. Returns what was sent since to the peer that got less: one vote
+/// elects it, and the other peer's may come too late to be of use.
 fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     let root = tempfile::tempdir().expect("a temporary directory");
     // What was answered stays good while this machine does something else.
@@ -29,7 +30,7 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
         let has = |peer: &ScriptedPeer| peer.arrived(Arrived { last: Some(last(&node)), frames: 0 });
         peers.iter().all(has).then_some(())
     });
-    let (before, term) = (arrived(&peers[0]), node.leading().expect("nobody else is elected"));
+    let (before, term) = ([arrived(&peers[0]), arrived(&peers[1])], node.leading().expect("nobody else is elected"));
     for peer in &peers {
         peer.set_log(
             said.checked_sub(1).map(|index| node.engine().log_id(LogIndex(index)).expect("it is there")),
@@ -43,7 +44,8 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     let end = last(&node);
     assert!(now > term && end.term == now);
     retry("both have all", || peers.iter().all(|peer| peer.entries() > end.index.0).then_some(()));
-    (peers[0].appends().split_off(before), end)
+    let sent = peers.iter().zip(before).map(|(peer, before)| peer.appends().split_off(before));
+    (sent.min_by_key(|sent| sent.iter().map(|append| append.frames).sum::<usize>()).expect("two peers"), end)
 }
 
 fn last(node: &TestNode) -> LogId {

@@ -101,7 +101,14 @@ fn sent_on(leader: &str, error: Status) -> Status {
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = self.node.status();
-        let members = if request.into_inner().all_nodes { self.all(&node).await } else { Vec::new() };
+        let is_filled = node.seeding.is_some() && node.role() == Role::Outside;
+        let members = match request.get_ref().all_nodes {
+            false => Vec::new(),
+            true if is_filled && !request.metadata().contains_key(peer::FORWARDED_METADATA) => {
+                self.all_of_host(&node).await
+            }
+            true => self.all(&node).await,
+        };
         let backups = schedule::record::all(&self.node).await;
         let quorum = quorum_of(&members);
         Ok(Response::new(StatusResponse { node: Some(node), members, backups, quorum }))
@@ -155,6 +162,20 @@ impl ClusterService {
     /// Serves `node`, whose operator's wishes are kept by `wishes`.
     pub fn new(node: Node, wishes: Wishes) -> ClusterService {
         ClusterService { node, wishes }
+    }
+
+    /// The members as a node after `--join` knows them. A new node knows none until it is filled, and its clients need others.
+    async fn all_of_host(&self, own: &NodeStatus) -> Vec<NodeStatus> {
+        let ask = |host: &String| {
+            let host = host.clone();
+            tokio::time::timeout(2 * STATUS_LIMIT, async move {
+                let request = peer::mark_forwarded(StatusRequest { all_nodes: true });
+                let answer = peer::connect(&host, STATUS_LIMIT).await.ok()?.status(request).await.ok()?.into_inner();
+                (answer.node?.cluster_id == own.cluster_id).then_some(answer.members)
+            })
+        };
+        let answers = futures::future::join_all(self.node.members_at().iter().map(ask)).await;
+        answers.into_iter().flatten().flatten().max_by_key(Vec::len).unwrap_or_default()
     }
 
     /// The status of every member, in order of name; this node's own is `own`.

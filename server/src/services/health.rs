@@ -16,7 +16,8 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// The full names of the services whose health is reported, and "" for the node as a whole.
-const HEALTH_NAMES: [&str; 5] = ["", "calamus.v1.Kv", "calamus.v1.Watch", "calamus.v1.Cluster", "calamus.v1.Backup"];
+const HEALTH_NAMES: [&str; 6] =
+    ["", "calamus.v1.Kv", "calamus.v1.Ranges", "calamus.v1.Watch", "calamus.v1.Cluster", "calamus.v1.Backup"];
 
 /// SERVING as long as the process answers.
 const LIVENESS: &str = "liveness";

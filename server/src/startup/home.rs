@@ -79,6 +79,12 @@ fn cannot(directory: &Path, error: &dyn std::fmt::Display) -> Failure {
     )
 }
 
+/// What is wrong with `DIR/home`, if the disk has damaged it.
+pub(super) fn damage(disk: &dyn Disk, directory: &Path) -> Option<String> {
+    let error = Home::read(disk, directory).err()?;
+    (error.damage().is_some() || error.is_unreadable()).then(|| error.to_string())
+}
+
 /// Refuses a directory that is not where it was, unless `moved`. Changes nothing.
 pub fn check(disk: &dyn Disk, directory: &Path, moved: bool) -> Result<(), Failure> {
     if moved {

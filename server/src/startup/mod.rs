@@ -54,7 +54,9 @@ pub struct Opened {
 /// Opens or makes the directory of `config`.
 pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
     place::must_be_writable(&config.dir)?;
-    if let Some(damage) = crate::again::damage_before() {
+    // Without `home` the directory may be a copy. A refill is safe even then: it votes under a new raft id.
+    let home = || home::damage(&*disk, &config.dir).filter(|_| !config.directory_was_moved);
+    if let Some(damage) = crate::again::damage_before().or_else(home) {
         refill::try_to_begin(config, &*disk, &damage).await;
     }
     refill::go_on(&*disk, &config.dir)?;

@@ -162,7 +162,10 @@ fn a_node_whose_data_file_is_cut_short_says_so_and_is_filled_again_by_its_next_s
     let mut node = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
     wait_until_it_has(&node, "k");
     data.set_len(2 * 8192).unwrap();
-    has(&node, "k");
+    wait_for("a read meets the missing page", || {
+        has(&node, "k");
+        node.process.read_log().contains("SIGBUS").then_some(())
+    });
     assert_eq!(node.process.wait().code(), FAILED);
     assert!(node.process.read_log().contains("/data cannot be read (SIGBUS"));
     wait_until_it_has(&Node::start(&dirs[2], &[]), "k");
@@ -187,4 +190,13 @@ fn a_leader_builds_nothing_on_a_page_that_rots_after_it_was_read() {
         assert!(!follower.process.read_log().contains("differs"));
     }
     wait_for("the repair", || leader.process.read_log().contains("a damaged page is repaired").then_some(()));
+}
+
+#[test]
+fn a_member_that_cannot_tell_whether_it_is_a_copy_is_filled_again() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dirs, _nodes, _) = with_one_stopped(temp.path());
+    fs::write(dirs[2].join("home"), "damage").unwrap();
+    wait_until_it_has(&Node::start(&dirs[2], &[]), "k");
+    assert!(dirs[2].join("damaged-1").exists());
 }

@@ -15,7 +15,7 @@ use crate::LOAD_LIMIT;
 async fn delete_beside_a_load(at_once: bool) {
     let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8).flag("--election-timeout-ms", 2000)).await;
     let client = cluster.client().await;
-    let entries = share(4_000, 100_000);
+    let entries = share(6_000, 100_000);
     for first in (0..entries).step_by(500) {
         let put = |txn: Txn, number: u64| txn.put("old", format!("{number:08}"), value(number, 8000));
         client.txn((first..first + 500).fold(Txn::new(), put)).await.expect("a batch is taken");

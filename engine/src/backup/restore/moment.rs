@@ -115,8 +115,9 @@ impl Search {
     /// Adds the crossing after `txn`, at which the time goes `from` before the moment `to` after it.
     fn cross(&mut self, txn: TxnId, from: u64, to: u64) {
         let Range { start: fell_to, end: fell_from } = self.set_back;
-        // A jump that undoes most of a step back corrects a clock that was behind.
-        let corrects = from < fell_to.midpoint(fell_from) && fell_from <= self.micros;
+        // A jump that undoes most of a step back, and is about as wide, corrects a clock that was behind.
+        let corrects =
+            from < fell_to.midpoint(fell_from) && fell_from <= self.micros && (to - from) / 2 <= fell_from - fell_to;
         self.crossings.push((to - from, if corrects { self.set_back_after.last().copied() } else { Some(txn) }));
     }
 

@@ -90,3 +90,14 @@ async fn a_node_that_cannot_split_deletes_the_range_at_once() {
     assert_eq!(del(&fake, &["--all"]).await, Ok(Exit::Done));
     assert_eq!(left(&fake), (0, 1));
 }
+
+#[tokio::test]
+async fn a_delete_whose_session_has_expired_continues_in_another() {
+    let fake = filled().await;
+    let client = Client::connect([&fake.address], Options::default()).await.unwrap();
+    let mut delete = client.delete_range("t", calamus_client::range::all());
+    delete.next_part().await.unwrap();
+    fake.state.lock().unwrap().expired = 1;
+    delete.next_part().await.unwrap_err();
+    assert_eq!(delete.finish().await.unwrap(), 95);
+}

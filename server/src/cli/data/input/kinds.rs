@@ -135,7 +135,11 @@ pub(super) fn text(beginning: &[u8]) -> Option<Kind> {
     if is_marked || is_list || (lines.len() > 1 && lines.iter().all(|line| is_yaml(line))) {
         return Some(Kind::new("YAML", if is_list { "yq -o=json -I=0 '.[]' FILE" } else { "yq -o=json -I=0 . FILE" }));
     }
-    None
+    let is_cell = |line: &&str| line.trim().chars().all(|c| c.is_alphanumeric() || "_-.@".contains(c));
+    let is_column = lines.len() > 1 && first.starts_with(char::is_alphabetic) && lines.iter().all(is_cell);
+    let way =
+        r#"make JSON lines of it: jq -Rc 'rtrimstr("\r") as $name | inputs | rtrimstr("\r") | {($name): .}' FILE"#;
+    is_column.then(|| Kind::new("CSV with one column", way))
 }
 
 fn is_yaml(line: &str) -> bool {

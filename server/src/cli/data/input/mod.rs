@@ -131,6 +131,9 @@ impl Source {
 
     /// An advice. One with a command for `FILE` has it with the name, and what its output is piped into.
     pub fn way(&self, way: &str) -> String {
+        if self.command == "txn" && way.starts_with("make JSON lines") {
+            return "`calamus load` is for tables; `calamus txn --help` shows the form of a transaction".to_owned();
+        }
         let is_simple = |c: char| c.is_alphanumeric() || matches!(c, '.' | '/' | '_' | '-');
         let file = match self.name.as_str() {
             "stdin" => "FILE".to_owned(),

@@ -279,7 +279,12 @@ fn integers_as_keys_and_values_of_a_transaction_keep_their_digits() {
 async fn what_office_programs_and_mixed_encodings_make_is_named() {
     let fake = Fake::start().await;
     let mixed = [utf16("\u{feff}{\"id\":1}\r\n", false), b"{\"id\":2}\r\n".to_vec()].concat();
-    for (file, named) in [(&br#""{""id"":1}""#[..], "spreadsheet"), (br"{\rtf1\ansi}", "RTF"), (&mixed, "appended")] {
+    for (file, named) in [
+        (&br#""{""id"":1}""#[..], "spreadsheet"),
+        (br"{\rtf1\ansi}", "RTF"),
+        (&mixed, "appended"),
+        (b"id\n1\n2\n", "one column"),
+    ] {
         let said = load(&fake, file, &[]).await.1.unwrap();
         assert!(said.contains(named), "{said}");
     }
