@@ -8,7 +8,7 @@
 //!   the sync;
 //! - a cut (`cut_after`) is durable before its callback runs, and no byte of what it cut ever comes back;
 //! - segments below the purge point are recycled, never anything above it;
-//! - a write for which the machine has no room waits until it has ([`crate::patience`]);
+//! - a write for which the machine has no room waits until it has (`patience.rs`);
 //! - any other failed write, and each failed sync, stops the journal: everything that waits hears of it.
 //!
 //! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).

@@ -5,7 +5,7 @@
 //!   the append stream and seeding: a vote never queues behind megabytes.
 //! - Every message says which cluster, who sends and to whom. A mismatch is refused and changes nothing. A log that
 //!   was wiped, or a node of another cluster on a re-used address, is found out before the consensus hears of it.
-//! - A node that cannot be found where the membership says is looked for, see [`meet`]. That changes where messages go, and never
+//! - A node that cannot be found where the membership says is looked for, see `meet.rs`. That changes where messages go, and never
 //!   who takes them.
 //! - Frames are checked before the consensus has them: header, payload and chain value. What is refused here costs the
 //!   peer a retry; what the core would find out later costs this node its life.

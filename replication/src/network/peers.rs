@@ -2,7 +2,7 @@
 //!
 //! A connection is looked up by raft id and lane each time it is needed, and made again when the node's address has
 //! changed: memberships change addresses while replication streams live on. A member that was found elsewhere than the
-//! membership says is reached there: see [`super::meet`].
+//! membership says is reached there: see `meet.rs`.
 
 use std::collections::HashMap;
 use std::time::Duration;
