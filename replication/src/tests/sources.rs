@@ -118,7 +118,8 @@ fn what_nobody_goes_on_with_goes_after_a_while() {
     let others: Vec<usize> = (0..3).filter(|node| *node != behind).collect();
     others.iter().for_each(|node| cluster.nodes[*node].kill());
     retry("the space is free again", || (!home.exists()).then_some(()));
-    assert!(cluster.nodes[behind].engine().seed_receiver().is_ok(), "the next seeding can begin");
+    // The receiver gives up its place only after it has removed its files.
+    retry("the next seeding can begin", || cluster.nodes[behind].engine().seed_receiver().ok().map(drop));
     others.iter().for_each(|node| cluster.nodes[*node].restart());
     is_seeded(&cluster, behind);
     cluster.close();
