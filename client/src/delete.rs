@@ -59,7 +59,7 @@ impl RangeDelete {
     /// Deletes the next part. `false` if there was nothing left to do. The deadline of a call holds for each part.
     ///
     /// # Errors
-    /// As [`Client::txn`]. Called again, it goes on with the same part; so does a new delete of [`Self::rest`].
+    /// As [`Client::txn`]. Called again, it retries the same part; so does a new delete of [`Self::rest`].
     pub async fn next_part(&mut self) -> Result<bool, TxnError> {
         let Some(range) = self.rest.clone() else { return Ok(false) };
         let mut reopen = false;

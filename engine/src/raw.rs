@@ -81,7 +81,7 @@ fn handle_bus_errors() {
 /// Reports a fault in a mapped data file and ends the process, which to the directory is a crash. It cannot go on: the reader
 /// holds a slice of a page that it takes for verified. Any other SIGBUS does what it did before. Async-signal-safe.
 extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
-    /// A log that nobody reads must not keep the process alive.
+    /// An unread log must not keep the process alive.
     const LOG_WAIT_MILLIS: c_int = 2000;
     // SAFETY: the kernel passes a valid `info`. With a positive code it is of a fault, and holds an address.
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
@@ -105,7 +105,7 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
             libc::signal(signal, libc::SIG_DFL);
         }
         match handler {
-            // The kernel lets nobody ignore a fault.
+            // A fault cannot be ignored.
             libc::SIG_IGN if address.is_none() => {}
             libc::SIG_DFL | libc::SIG_IGN => {
                 libc::signal(signal, libc::SIG_DFL);

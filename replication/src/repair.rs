@@ -8,7 +8,7 @@
 //!
 //! Meanwhile nothing wrong is served: a read of a damaged page fails. What the consensus itself needs waits for the
 //! repair, for [`PATIENCE`]: an entry that changes a damaged page, and a damaged frame that a follower is to be sent.
-//! When it is over the node stops its part in the consensus, and the server has it filled anew. It stops after [`STALLED`]
+//! When it is over the node stops its part in the consensus, and the server has it refilled. It stops after [`STALLED`]
 //! already if apply stands still and every other member answers that it does not have the page: they only move further on.
 //!
 //! Nobody repairs a state of which only the sum is wrong, or a block of the journal that is no frame: the log says what

@@ -6,8 +6,8 @@
 //!    next and which parts there are. A crash leaves parts of which `progress` may not know the last: that one is written again.
 //! 3. The previous chain gets a last increment, up to where this backup ends. Its name sorts before this backup's: after a crash
 //!    this one is still the newest, and is resumed. It comes before the manifest, so no crash leaves a gap between two chains.
-//! 4. What stands in the folder and is none of this backup's parts is removed: an attempt before this one may have had more.
-//! 5. The manifest is put: now the backup is there. A crash before leaves an interrupted one, whose end is read anew.
+//! 4. Objects in the folder that are not parts of this backup are removed: an attempt before this one may have had more.
+//! 5. The manifest is put: now the backup is there. A crash before leaves an interrupted one, whose end is read again.
 //! 6. `progress` is removed. A crash before leaves it beside the manifest, where it says nothing.
 //!
 //! Memory: a chunk as it is, one compressed, what the source has read ahead, and what the place has not written yet: some MiB,

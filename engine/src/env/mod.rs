@@ -202,7 +202,7 @@ pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
         let Some(parent) = directory.parent() else { continue };
         // A relative path of one part stands in the current directory.
         match disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
-            // A mount point in a directory that is closed to this user, or on a read-only image: somebody else made it.
+            // A mount point in a directory that is closed to this user, or on a read-only image: it exists already.
             Err(StorageError::Io {
                 kind: ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput,
                 ..

@@ -205,7 +205,7 @@ fn ensure_empty(disk: &dyn Disk, to: &Path) -> Result<(), SalvageError> {
 /// Moves the database in `built` into the directory above it, `to`. After a failure it is moved back.
 fn move_up(disk: &dyn Disk, built: &Path, to: &Path) -> Result<(), SalvageError> {
     let _lock = take_lock(disk, to)?;
-    // Again: somebody may have come while the database was built.
+    // Again: another process may have written there while the database was built.
     ensure_empty(disk, to)?;
     let mut names = disk.list_dir(built)?;
     names.retain(|name| to.join(name) != Paths::lock(to));
