@@ -1,21 +1,30 @@
-//! The wire: messages and services of Calamus, generated from `proto/calamus/`.
+//! The gRPC messages and services of Calamus, generated from `proto/calamus/`. Applications use `calamus-client`.
+//!
+//! # Compatibility
+//! RPCs and field numbers never change, but messages gain fields and enums gain values. Build a message with
+//! `..Default::default()`, and end a pattern with `..` and a match with `_`. A method that is added to a service trait
+//! has a default body that returns `UNIMPLEMENTED`.
+//!
+//! ```
+//! let request = calamus_proto::v1::GetRequest { tree: "birds".into(), key: "wren".into(), ..Default::default() };
+//! ```
 
-/// What clients speak: `Kv`, `Watch`, `Cluster` and `Backup`.
+/// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster` and `Backup`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");
 }
 
 impl From<&v1::ReadPoint> for v1::SeenTxn {
-    /// The newest transaction that a read has shown.
+    /// The newest transaction that was visible to a read.
     fn from(point: &v1::ReadPoint) -> Self {
         Self { txn_id: point.txn_id, timeline: point.timeline }
     }
 }
 
-/// What the nodes of a cluster speak among each other.
+/// The protocol between the nodes of a cluster.
 pub mod raft {
-    /// Version 1 of the Raft traffic.
+    /// Version 1 of the protocol.
     #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
     pub mod v1 {
         tonic::include_proto!("calamus.raft.v1");
@@ -25,12 +34,12 @@ pub mod raft {
 /// The encoded descriptors of all files, for the reflection service.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The name of the binary metadata entry in which an [`v1::ErrorDetail`] travels with an error status.
+/// The binary metadata key that carries the [`v1::ErrorDetail`] of an error status.
 pub const ERROR_DETAIL_METADATA: &str = "calamus-error-bin";
 
-/// The name of the metadata entry in which a client may say which cluster a call is for: the cluster id as `NodeStatus` has it. A
-/// node of another cluster refuses the call with the reason `other_cluster`.
+/// The optional metadata key for the id of the cluster that a call is meant for, as in `NodeStatus`. A node of another
+/// cluster rejects the call with the reason `other_cluster`.
 pub const CLUSTER_METADATA: &str = "calamus-cluster";
 
-/// The largest message that nodes and clients send and accept, in bytes: a transaction of 16 MiB, and what wraps it.
+/// The largest message that nodes and clients send and accept: a transaction of 16 MiB plus its envelope.
 pub const MAX_MESSAGE_BYTES: usize = (16 << 20) + (1 << 20);
