@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::SystemTime;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, PageNumber};
 use parking_lot::Mutex;
 
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogId, PageNumber};
-use crate::page::Page;
+use crate::tree::page::Page;
 
 /// What is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,7 +51,7 @@ impl std::fmt::Display for DamagedPart {
 pub enum FoundBy {
     /// Somebody wanted the bytes.
     Read,
-    /// The scrub: see [`crate::scrub`].
+    /// The scrub: see [`crate::engine::scrub`].
     Scrub,
     /// The opening of the directory.
     Recovery,
@@ -96,7 +96,7 @@ pub(crate) struct Register {
     repaired: AtomicU64,
 }
 
-/// What was offered for damaged pages of which it is not known what they must hold: see [`crate::scrub`].
+/// What was offered for damaged pages of which it is not known what they must hold: see [`crate::engine::scrub`].
 pub(crate) type Offers = BTreeMap<PageNumber, Box<Page>>;
 
 /// How much damage there was, since the directory was opened.

@@ -131,98 +131,80 @@
 
 #![warn(missing_docs)]
 
-#[doc(hidden)]
-pub mod alloc;
 pub mod backup;
-pub mod btree;
-#[doc(hidden)]
-pub mod checkpoint;
+pub mod care;
+mod compat;
 pub mod damage;
 pub mod database;
 pub mod engine;
-pub mod env;
-pub mod error;
-pub mod feed;
-pub mod ids;
 pub mod journal;
-mod map_fault;
-pub mod offline;
-pub mod page;
-mod patience;
-mod raw;
-#[doc(hidden)]
-pub mod recovery;
-pub mod scrub;
-pub mod seed;
-#[doc(hidden)]
-pub mod slots;
-#[cfg(test)]
-mod slots_test;
+pub mod replica;
 pub mod space;
 #[doc(hidden)]
 pub mod store;
+pub mod tree;
 pub mod txn;
-pub mod verify;
-#[cfg(test)]
-mod verify_test;
+
 #[doc(hidden)]
-pub mod versions;
+pub use compat::*;
 
 // What is stable: these names, under these paths.
 #[doc(inline)]
-pub use btree::multi::{Keys, ValuesCursor};
+pub use crate::space::patience::Shortage;
 #[doc(inline)]
-pub use btree::{Chunks, Cursor, Entry, MAX_KEY_BYTES, MAX_VALUE_BYTES, Range, ReadError, TreeKind, Value, ValueChunk};
+pub use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
 #[doc(inline)]
-pub use checkpoint::meta::NodeIdentity;
+pub use calamus_disk::error::StorageError;
+#[doc(inline)]
+pub use calamus_disk::ids::{
+    ClusterId, DatabaseId, Digest, Generation, JournalPosition, LogId, LogIndex, PageNumber, RaftId, Term, Timeline,
+    TxnId,
+};
+#[doc(inline)]
+pub use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode, RealDisk};
+#[doc(inline)]
+pub use care::verify::{CheckReport, Problem, ProblemKind, Progress};
+#[doc(inline)]
+pub use care::{
+    DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport, Salvaged, check_directory, salvage,
+};
 #[doc(inline)]
 pub use damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 #[doc(inline)]
 pub use database::{Committed, Database, Durability, WriteError, WriteTxn};
+#[doc(inline)]
+pub use engine::recovery::Damage as DirectoryDamage;
+#[doc(inline)]
+pub use engine::scrub::{RepairError, ScrubReport, ScrubStatus};
 #[doc(inline)]
 pub use engine::{
     CheckpointReport, Engine, EngineOptions, EngineStatus, JournalTail, LogState, OpenError, Pin, PinError, PinInfo,
     RecoveryReport, TailCloser, TailError, TailNext, Vote,
 };
 #[doc(inline)]
-pub use env::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode, RealDisk};
-#[doc(inline)]
-pub use error::StorageError;
-#[doc(inline)]
-pub use ids::{
-    ClusterId, DatabaseId, Digest, Generation, JournalPosition, LogId, LogIndex, PageNumber, RaftId, Term, Timeline,
-    TxnId,
-};
-#[doc(inline)]
 pub use journal::frame::{CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload};
 #[doc(inline)]
 pub use journal::{Done, JournalMode, JournalOptions};
 #[doc(inline)]
-pub use offline::{
-    DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport, Salvaged, check_directory, salvage,
-};
+pub use store::meta::NodeIdentity;
 #[doc(inline)]
-pub use patience::Shortage;
+pub use store::ops::{OperationKind, OperationView, ValueAt};
 #[doc(inline)]
-pub use recovery::Damage as DirectoryDamage;
+pub use store::record::{PageDiff, Record, RecordError, RecordHeader};
 #[doc(inline)]
-pub use scrub::{RepairError, ScrubReport, ScrubStatus};
+pub use store::slots::SlotDamage;
 #[doc(inline)]
-pub use slots::SlotDamage;
-#[doc(inline)]
-pub use space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
+pub use store::versions::ReaderInfo;
 #[doc(inline)]
 pub use store::{Applied, AppliedState, ApplyError, BatchId, Published, StagedState};
 #[doc(inline)]
-pub use txn::ops::{OperationKind, OperationView, ValueAt};
+pub use tree::btree::multi::{Keys, ValuesCursor};
 #[doc(inline)]
-pub use txn::record::{PageDiff, Record, RecordError, RecordHeader};
+pub use tree::btree::{
+    Chunks, Cursor, Entry, MAX_KEY_BYTES, MAX_VALUE_BYTES, Range, ReadError, TreeKind, Value, ValueChunk,
+};
 #[doc(inline)]
 pub use txn::{
     Batch, BatchError, BatchPages, DropProgress, MAX_NAME_BYTES, ReadTxn, Reserved, Savepoint, Staged, TreeInfo,
     TreeView, WriteCursor,
 };
-#[doc(inline)]
-pub use verify::{CheckReport, Problem, ProblemKind, Progress};
-#[doc(inline)]
-pub use versions::ReaderInfo;

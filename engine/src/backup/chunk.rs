@@ -24,11 +24,11 @@
 //! A chunk that LZ4 would make longer is stored as it is. A chunk of frames is longer than a MiB only if one frame is.
 
 use bytes::Bytes;
+use calamus_disk::ids::PageNumber;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::ids::PageNumber;
 use crate::journal::frame::{FRAME_ALIGNMENT_BYTES, Frame, FrameHeader, MAX_PAYLOAD_BYTES, frame_bytes};
-use crate::page::PAGE_BYTES;
+use crate::tree::page::PAGE_BYTES;
 
 /// The size of a chunk's header, in bytes.
 pub(super) const CHUNK_HEADER_BYTES: usize = 24;
@@ -269,8 +269,8 @@ pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::LogId;
     use crate::journal::frame::{CHAIN_START, FrameKind, Payload};
+    use calamus_disk::ids::LogId;
 
     fn read(bytes: &[u8]) -> Result<(ChunkKind, Bytes), String> {
         let header = bytes.first_chunk().expect("a header");

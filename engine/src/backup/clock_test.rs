@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::ids::{LogIndex, TxnId};
+use calamus_disk::{Disk, SimDisk};
+
 use super::id::rfc3339;
 use super::rig_test::{Life, MapStore, TestSurroundings, go_on, new_engine, node, restore_options, small};
 use super::{BackupError, Backups, Keep, RestoreError, RestoreOptions, RestorePoint, RestoreReport, Surroundings};
 use crate::engine::Pin;
-use crate::env::{Disk, SimDisk};
-use crate::ids::{LogIndex, TxnId};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const YEAR_SECONDS: i64 = 365 * 86_400;

@@ -4,15 +4,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::{CrashChoice, Disk, SimDisk};
+
 use super::rig_test::{
     Life, TestSurroundings, backups, engine_options, from_environment, go_on, new_engine, node, restore_options,
     trees_of,
 };
 use super::{Backups, Keep, RestoreOptions};
+use crate::care::check_directory;
 use crate::engine::Engine;
 use crate::engine::rig_test::check;
-use crate::env::{CrashChoice, Disk, SimDisk};
-use crate::offline::check_directory;
 
 /// What a power cut may leave at one moment.
 pub(super) fn choices(number: u64) -> impl Iterator<Item = CrashChoice> {

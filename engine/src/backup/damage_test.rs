@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::{Disk, SimDisk};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -14,7 +15,6 @@ use super::rig_test::{
 };
 use super::{Backups, RestoreError, VerifyReport};
 use crate::engine::Engine;
-use crate::env::{Disk, SimDisk};
 
 type Objects = BTreeMap<String, Bytes>;
 

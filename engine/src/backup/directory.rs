@@ -19,9 +19,10 @@ use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
+
 use super::store::{BackupStore, ObjectInfo, ObjectWriter, StoreError};
-use crate::env::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
-use crate::error::StorageError;
 
 const PARTIAL: &str = "partial";
 /// What is written at a time, in bytes. The journal's sync may have to wait for one of these: a disk that took 2.3 GB a second

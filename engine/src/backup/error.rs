@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{ClusterId, DatabaseId};
+
 use super::store::StoreError;
 use crate::engine::{OpenError, PinError, TailError};
-use crate::error::StorageError;
-use crate::ids::{ClusterId, DatabaseId};
-use crate::seed::SeedError;
+use crate::replica::seed::SeedError;
 use crate::store::ApplyError;
 use crate::txn::BatchError;
 

@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use calamus_disk::ids::LogIndex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Backups;
@@ -25,7 +26,6 @@ use super::manifest::{Manifest, Position};
 use super::output::{manifest_name, progress_name};
 use super::store::StoreError;
 use crate::engine::{Engine, JournalTail, Pin, TailNext};
-use crate::ids::LogIndex;
 
 /// A backup that grows has no more parts than this, then another one begins: its manifest is put anew with each of them.
 const MAX_PARTS: usize = 2048;

@@ -15,6 +15,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{DatabaseId, LogIndex};
+use calamus_disk::{Disk, DiskFile, DiskInFront, FileClass, FileInFront, OpenMode, SimDisk};
 use parking_lot::Mutex;
 
 use super::crash_test::choices;
@@ -24,9 +27,6 @@ use super::rig_test::{
 use super::{Backups, Followed, Position};
 use crate::engine::rig_test::{catch_up, check, identity};
 use crate::engine::{Engine, EngineOptions};
-use crate::env::{Disk, DiskFile, DiskInFront, FileClass, FileInFront, OpenMode, SimDisk};
-use crate::error::StorageError;
-use crate::ids::{DatabaseId, LogIndex};
 use crate::journal::JournalOptions;
 
 const EVERY: Duration = Duration::from_secs(8);

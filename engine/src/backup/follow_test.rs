@@ -2,12 +2,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::{Disk, SimDisk};
+
 use super::rig_test::{
     Life, MapStore, TestSurroundings, engine_options, go_on, new_engine, node, restore_options, small, trees_of,
 };
 use super::{BackupError, BackupOptions, BackupStore, Backups, Followed, WhyFull};
 use crate::engine::Engine;
-use crate::env::{Disk, SimDisk};
 
 const EVERY: Duration = Duration::from_secs(5);
 const AT_ONCE: Duration = Duration::ZERO;

@@ -1,4 +1,4 @@
-//! A full backup of a live engine: its stream of pages and frames ([`crate::seed`]), cut into chunks and parts.
+//! A full backup of a live engine: its stream of pages and frames ([`crate::replica::seed`]), cut into chunks and parts.
 //!
 //! The order, and what a crash between two steps leaves:
 //! 1. `progress` is put: from here on the folder is an interrupted backup, until the manifest is there.
@@ -24,8 +24,8 @@ use super::output::{Output, manifest_name, part_name, progress_name};
 use super::progress::{Meter, OnProgress, Stage, Stopped};
 use super::track::Track;
 use crate::engine::Engine;
-use crate::page::PAGE_BYTES;
-use crate::seed::{SeedChunk, SeedSource};
+use crate::replica::seed::{SeedChunk, SeedSource};
+use crate::tree::page::PAGE_BYTES;
 
 impl From<Stopped> for BackupError {
     fn from(_: Stopped) -> Self {
@@ -80,7 +80,7 @@ impl Backups {
     /// Goes on with one that was interrupted.
     ///
     /// # Errors
-    /// [`SeedError::CannotResume`](crate::seed::SeedError::CannotResume) before anything was written, when this node has
+    /// [`SeedError::CannotResume`](crate::replica::seed::SeedError::CannotResume) before anything was written, when this node has
     /// not what it needs.
     pub(super) fn resume_full(
         &self,

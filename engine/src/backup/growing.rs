@@ -1,5 +1,7 @@
 //! The frames of an increment, on their way into its parts.
 
+use calamus_disk::ids::LogIndex;
+
 use super::Backups;
 use super::catalog::Backup;
 use super::chunk::{ChunkKind, Raw, push_frame};
@@ -9,7 +11,6 @@ use super::interrupted::Interrupted;
 use super::manifest::{BackupKind, FORMAT_VERSION, Manifest, Membership, Parent, Position};
 use super::output::Output;
 use super::track::Track;
-use crate::ids::LogIndex;
 use crate::journal::frame::Frame;
 
 /// An increment that is being written.

@@ -1,5 +1,7 @@
 //! The next backup of a place: an increment where the chain and the journal allow it, else a full one, and why.
 
+use calamus_disk::ids::LogIndex;
+
 use super::Backups;
 use super::catalog::{Backup, Catalog, Chain};
 use super::error::BackupError;
@@ -9,8 +11,7 @@ use super::interrupted::Interrupted;
 use super::manifest::{BackupKind, Manifest};
 use super::progress::{Meter, OnProgress, Stage};
 use crate::engine::{Engine, Pin, PinError};
-use crate::ids::LogIndex;
-use crate::seed::SeedError;
+use crate::replica::seed::SeedError;
 
 /// The newest backup of a chain, and a pin on the journal after it.
 pub(super) type ChainEnd<'c> = (&'c Backup, Pin);

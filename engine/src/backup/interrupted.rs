@@ -6,6 +6,7 @@
 //!
 //! Put anew when a part of pages is complete. Frames are not gone on with: they are read again from the checkpoint on.
 
+use calamus_disk::ids::{LogId, LogIndex, PageNumber, Term};
 use serde::{Deserialize, Serialize};
 
 use super::id::BackupId;
@@ -13,8 +14,7 @@ use super::manifest::{BackupKind, FORMAT_VERSION, Membership, PartInfo, Position
 use super::output::progress_name;
 use super::sealed;
 use super::store::{BackupStore, StoreError};
-use crate::ids::{LogId, LogIndex, PageNumber, Term};
-use crate::seed::SeedResume;
+use crate::replica::seed::SeedResume;
 use crate::store::AppliedState;
 
 /// An unfinished backup.

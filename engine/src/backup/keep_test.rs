@@ -2,6 +2,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::ids::TxnId;
+use calamus_disk::{Disk, SimDisk};
+
 use super::chunk::{CHUNK_HEADER_BYTES, ChunkHeader, ChunkKind, Raw, encode};
 use super::output::{PART_HEADER_BYTES, manifest_name, part_name};
 use super::rig_test::{
@@ -10,8 +13,6 @@ use super::rig_test::{
 use super::{BackupError, BackupOptions, Backups, Keep, NewNode, RestoreError, RestoreOptions, RestorePoint, WhyFull};
 use crate::database::Database;
 use crate::engine::Engine;
-use crate::env::{Disk, SimDisk};
-use crate::ids::TxnId;
 
 struct Rig {
     disk: Arc<dyn Disk>,
@@ -99,7 +100,7 @@ fn a_place_is_for_one_cluster() {
     let forks = twice.forks().expect("readable");
     let lines: Vec<_> = forks.iter().map(|fork| (fork.forked_from, fork.timeline)).collect();
     let (first, second) = (restored.timeline(), twice.timeline());
-    assert_eq!(lines, [(crate::ids::Timeline(1), first), (first, second)]);
+    assert_eq!(lines, [(calamus_disk::ids::Timeline(1), first), (first, second)]);
     assert_eq!(twice.forked_from(first).expect("readable"), Some(forks[1].txn_id));
     assert_eq!(twice.forked_from(second).expect("readable"), None);
     assert_eq!(twice.feed_oldest().expect("readable").through(), forks[1].txn_id);
@@ -206,7 +207,7 @@ fn a_database_alone_goes_on_with_what_a_cluster_backed_up() {
         let expected = report.applied.txn_id.0 + 1 + round;
         assert_eq!(committed.expect("written").txn_id, Some(TxnId(expected)));
         drop(database);
-        let found = crate::offline::check_directory(&rig.disk, place, &mut |_| {}).expect("readable");
+        let found = crate::care::check_directory(&rig.disk, place, &mut |_| {}).expect("readable");
         assert!(found.is_clean(), "{:?}", found.findings);
     }
 }
@@ -272,7 +273,8 @@ fn free_pages_and_pages_never_used_take_no_room() {
     });
     rig.life.engine.checkpoint().expect("works");
     let made = rig.backups.full(&rig.life.engine, &mut go_on).expect("made").backup.expect("a full one");
-    let used = crate::verify::check_pages(&rig.life.engine.read(), &mut |_| {}).expect("readable").allocated_pages;
+    let used =
+        crate::care::verify::check_pages(&rig.life.engine.read(), &mut |_| {}).expect("readable").allocated_pages;
     assert_eq!(made.pages, u64::from(used));
     rig.time.pass(Duration::from_secs(1));
 }

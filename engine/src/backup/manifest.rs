@@ -10,11 +10,11 @@
 //! manifest of a chain vouches for every byte of all its backups, and one that was taken from elsewhere fits nowhere.
 
 use bytes::Bytes;
+use calamus_disk::ids::{ClusterId, DatabaseId, Digest, LogId, LogIndex, NEVER_REACHED, Term, Timeline, TxnId};
 use serde::{Deserialize, Serialize};
 
 use super::id::BackupId;
 use super::sealed::{self, hex64, hex128};
-use crate::ids::{ClusterId, DatabaseId, Digest, LogId, LogIndex, NEVER_REACHED, Term, Timeline, TxnId};
 use crate::store::AppliedState;
 
 /// The version of the format of manifests, parts and chunks.

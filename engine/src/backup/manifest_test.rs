@@ -1,5 +1,6 @@
+use calamus_disk::ids::NEVER_REACHED;
+
 use super::manifest::*;
-use crate::ids::NEVER_REACHED;
 
 pub(in crate::backup) fn example() -> Manifest {
     let at = |index: u64| Position {

@@ -11,7 +11,7 @@
 //! Not covered by [what is promised](crate#what-is-stable).
 //!
 //! Why a restore ends in the state that was backed up, although pages were copied while they changed: a full backup is the
-//! stream of [`crate::seed`], whose argument holds here too. The frames of a full backup go at least to the target of the
+//! stream of [`crate::replica::seed`], whose argument holds here too. The frames of a full backup go at least to the target of the
 //! newest checkpoint after the last page, so no point before its end can be restored from it; one behind it can, by fewer
 //! frames of its increments. At the end of the replay the digest must be the record's, and every page its checksum's.
 //!

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::ids::{DatabaseId, LogId, TxnId};
+use calamus_disk::{Disk, SimDisk};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -13,8 +15,6 @@ use super::rig_test::{
 use super::{BackupKind, BackupReport, Backups, RestoreOptions, RestorePoint, RestoreReport, WhyFull};
 use crate::engine::rig_test::{append, check, frame_of};
 use crate::engine::{Engine, Vote};
-use crate::env::{Disk, SimDisk};
-use crate::ids::{DatabaseId, LogId, TxnId};
 use crate::journal::frame::Frame;
 
 /// Restores into a directory, and holds the result against the moment it should be of.
@@ -58,7 +58,7 @@ fn restore_to(
     engine.checkpoint().expect("works");
     check(&engine);
     drop(engine);
-    let found = crate::offline::check_directory(disk, directory, &mut |_| {}).expect("readable");
+    let found = crate::care::check_directory(disk, directory, &mut |_| {}).expect("readable");
     assert!(found.is_clean(), "{:?}", found.findings);
     report
 }

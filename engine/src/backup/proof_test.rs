@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, Fault, SimDisk, Trouble};
+
 use super::error::RestoreError;
 use super::rig_test::{TestSurroundings, backups, go_on, new_engine, node, restore_options};
 use crate::engine::Engine;
-use crate::env::{Disk, Fault, SimDisk, Trouble};
-use crate::page::PAGE_BYTES;
+use crate::tree::page::PAGE_BYTES;
 
 /// A write of a page is acknowledged and lost, or lands elsewhere: no sum that is taken on the way to the disk would tell.
 #[test]

@@ -2,12 +2,13 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, SimDisk};
+
 use super::rig_test::{
     Life, MapStore, TestSurroundings, engine_options, go_on, new_engine, node, restore_options, small, trees_of,
 };
 use super::{BackupError, BackupOptions, Backups, Keep};
 use crate::engine::Engine;
-use crate::env::{Disk, SimDisk};
 
 /// A full backup that is stopped after so many pieces, while the database is written to.
 fn stopped_after(backups: &Backups, life: &mut Life, time: &TestSurroundings, pieces: usize) -> bool {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_disk::Disk;
+use calamus_disk::ids::{DatabaseId, Digest, LogId, TxnId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -15,13 +17,11 @@ use super::{
     BackupOptions, BackupProgress, BackupStore, Backups, DirectoryStore, NewNode, ObjectInfo, ObjectWriter,
     RestoreOptions, StoreError, Surroundings,
 };
-use crate::checkpoint::meta::NodeIdentity;
 use crate::engine::rig_test::{append, frame_of, options};
 use crate::engine::{Engine, EngineOptions};
-use crate::env::Disk;
-use crate::ids::{DatabaseId, Digest, LogId, TxnId};
 use crate::journal::JournalOptions;
 use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::store::meta::NodeIdentity;
 
 /// A clock that moves when it is asked to, or slept by; what is drawn is counted; by how many seconds the wall clock is wrong.
 #[derive(Clone, Default)]

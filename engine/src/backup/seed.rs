@@ -1,5 +1,5 @@
 //! A chain of backups as the source of a seeding: manifest, pages, frames, up to its end. What the cluster has committed since
-//! comes from a node, which goes on from there as with any stream that was cut ([`crate::seed`]).
+//! comes from a node, which goes on from there as with any stream that was cut ([`crate::replica::seed`]).
 //!
 //! Why that is right: a full backup is such a stream, made of pages that are of versions from the checkpoint at its start to
 //! the end of its frames; its increments are the frames behind it. Everything in it was committed. So what a receiver has
@@ -13,16 +13,16 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use calamus_disk::ids::{ClusterId, DatabaseId, PageNumber, TxnId};
 
 use super::error::RestoreError;
 use super::input::{Input, Piece};
 use super::manifest::{BackupKind, Manifest};
 use super::restore::plan;
 use super::{Backup, Backups};
-use crate::ids::{ClusterId, DatabaseId, PageNumber, TxnId};
-use crate::page::PAGE_BYTES;
-use crate::seed::{SeedChunk, SeedManifest, SeedResume};
+use crate::replica::seed::{SeedChunk, SeedManifest, SeedResume};
 use crate::store::AppliedState;
+use crate::tree::page::PAGE_BYTES;
 
 /// Takes the pieces, one after the other; ends the work by [`ControlFlow::Break`].
 pub type OnPiece<'p> = &'p mut dyn FnMut(SeedChunk) -> ControlFlow<()>;

@@ -4,13 +4,14 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::ids::{ClusterId, DatabaseId, LogIndex};
+use calamus_disk::{Disk, SimDisk};
+
 use super::error::RestoreError;
 use super::rig_test::{Life, TestSurroundings, backups, engine_options, go_on, new_engine, trees_of};
 use crate::backup::Backups;
 use crate::engine::{Engine, Pin};
-use crate::env::{Disk, SimDisk};
-use crate::ids::{ClusterId, DatabaseId, LogIndex};
-use crate::seed::{SeedChunk, SeedReceiver};
+use crate::replica::seed::{SeedChunk, SeedReceiver};
 
 const DATABASE: u128 = 7;
 
@@ -86,7 +87,7 @@ impl Rig {
         receiver.finish().expect("right");
         assert_eq!(target.applied(), self.life.engine.applied());
         assert_eq!(trees_of(target), self.life.now().trees);
-        let report = crate::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
+        let report = crate::care::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
         assert!(report.is_clean() && report.digest == target.applied().digest, "{report:?}");
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! Names are parts of lower case letters, digits and the signs `-` and `.`, joined by `/`. Who calls keeps to that.
 
-use crate::error::StorageError;
+use calamus_disk::error::StorageError;
 
 /// An object, as it is listed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::ids::LogId;
+use calamus_disk::{CrashChoice, Disk, SimDisk};
 
 use super::crash_test::{as_disk, at_every_moment};
 use super::rig_test::{Life, TestSurroundings, engine_options, go_on, new_engine, node, trees_of};
 use super::{RestoreError, examine, recover};
+use crate::care::check_directory;
 use crate::engine::rig_test::{append, check};
 use crate::engine::{Engine, OpenError};
-use crate::env::{CrashChoice, Disk, SimDisk};
-use crate::ids::LogId;
 use crate::journal::frame::{Frame, FrameKind, Payload};
-use crate::offline::check_directory;
 
 const DIRECTORY: &str = "/db";
 
@@ -92,7 +92,7 @@ fn a_directory_that_runs_has_changed_or_is_damaged_is_not_touched() {
     assert!(matches!(attempt(&disk), Err(RestoreError::Differs(_))), "it went on since somebody looked");
 
     let disk = as_disk(&left.crash(CrashChoice::KeepAll));
-    let meta = disk.open(&place.join("node.meta"), crate::env::OpenMode::Write).expect("there");
+    let meta = disk.open(&place.join("node.meta"), calamus_disk::OpenMode::Write).expect("there");
     meta.write_at(&[std::io::IoSlice::new(&vec![7; usize::try_from(meta.len().expect("known")).expect("small")])], 0)
         .expect("written");
     assert!(matches!(attempt(&disk), Err(RestoreError::Open(_))), "its node.meta is damaged");

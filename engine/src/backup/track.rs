@@ -1,10 +1,11 @@
 //! Frames in order: each follows the one before by index and chain value, and the state goes along.
 
-use crate::ids::{LogIndex, Timeline};
+use calamus_disk::ids::{LogIndex, Timeline};
+
+use crate::engine::recovery::replay::advance;
 use crate::journal::frame::Frame;
-use crate::recovery::replay::advance;
 use crate::store::AppliedState;
-use crate::txn::record::Record;
+use crate::store::record::Record;
 
 /// A state that is moved on by frames, going by their own words.
 pub(super) struct Track {

@@ -7,6 +7,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::Disk;
+
 use super::Backups;
 use super::catalog::{BackupProblem, Chain};
 use super::error::{ChainError, RestoreError};
@@ -17,10 +19,9 @@ use super::output::manifest_name;
 use super::progress::{Meter, OnProgress, Stage};
 use super::restore::{NewNode, RestoreOptions};
 use super::track::Track;
-use crate::env::Disk;
-use crate::offline::check_directory;
-use crate::page::PAGE_BYTES;
+use crate::care::check_directory;
 use crate::store::AppliedState;
+use crate::tree::page::PAGE_BYTES;
 
 /// What was read, and what is wrong with it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -3,10 +3,11 @@
 use std::sync::mpsc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::LogId;
+
 use super::{Durability, WriteError};
 use crate::engine::Engine;
-use crate::error::StorageError;
-use crate::ids::LogId;
 use crate::journal::Done;
 use crate::journal::frame::{Frame, FrameKind};
 use crate::txn::Batch;

@@ -52,13 +52,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::TxnId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::commit::commit;
 use super::{Durability, WriteError};
 use crate::engine::Engine;
-use crate::error::StorageError;
-use crate::ids::TxnId;
 use crate::txn::{Batch, BatchError};
 
 type Outcome = Result<(), WriteError>;

@@ -3,9 +3,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc;
 
+use calamus_disk::{CrashChoice, SimDisk};
+
 use super::{Database, Durability, WriteError};
 use crate::engine::EngineOptions;
-use crate::env::{CrashChoice, SimDisk};
 use crate::journal::{JournalMode, JournalOptions};
 use crate::txn::{Batch, BatchError};
 

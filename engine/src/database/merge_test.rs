@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::TxnId;
+use calamus_disk::{CrashChoice, SimDisk};
+
 use super::{Database, Durability, WriteError};
-use crate::btree::MAX_VALUE_BYTES;
 use crate::engine::EngineOptions;
 use crate::engine::rig_test::check;
-use crate::env::{CrashChoice, SimDisk};
-use crate::error::StorageError;
-use crate::ids::TxnId;
 use crate::journal::JournalOptions;
+use crate::tree::btree::MAX_VALUE_BYTES;
 use crate::txn::BatchError;
 
 const DIRECTORY: &str = "/db";

@@ -62,12 +62,13 @@ use std::sync::Arc;
 
 pub use write_txn::WriteTxn;
 
-use crate::checkpoint::meta::NodeIdentity;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{ClusterId, DatabaseId, LogIndex, RaftId, TxnId};
+use calamus_disk::{Disk, RealDisk};
+
 use crate::engine::{Engine, EngineOptions, OpenError};
-use crate::env::{Disk, RealDisk};
-use crate::error::StorageError;
-use crate::ids::{ClusterId, DatabaseId, LogIndex, RaftId, TxnId};
 use crate::store::ApplyError;
+use crate::store::meta::NodeIdentity;
 use crate::txn::{Batch, BatchError, ReadTxn};
 use committer::Committer;
 

@@ -2,9 +2,10 @@
 
 use std::ops::{Deref, DerefMut};
 
+use calamus_disk::ids::TxnId;
+
 use super::committer::{Committer, Entered};
 use super::{Durability, WriteError};
-use crate::ids::TxnId;
 use crate::txn::Batch;
 
 /// An open write transaction: what it reads and writes are the methods of [`Batch`]. Others wait until it has ended, and

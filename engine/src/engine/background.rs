@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
 use parking_lot::{Condvar, Mutex};
 
-use super::pieces::Speed;
 use super::{Core, EngineOptions};
-use crate::error::StorageError;
+use crate::engine::checkpoint::pieces::Speed;
 use crate::store::Store;
 
 /// How long a checkpoint that found no space waits before it is tried again.

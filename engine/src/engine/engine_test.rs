@@ -2,17 +2,18 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use calamus_disk::ids::{DatabaseId, LogId, TxnId};
+use calamus_disk::{Disk, RealDisk};
+
 use super::rig_test::{append, check, commit, contents, create, data_bytes, frame_of, identity, options};
 use super::{Engine, EngineOptions};
-use crate::btree::ReadError;
-use crate::env::{Disk, RealDisk};
-use crate::ids::{DatabaseId, LogId, TxnId};
+use crate::care::verify::check_pages;
 use crate::journal::frame::{Frame, FrameKind};
 use crate::journal::{JournalMode, JournalOptions};
-use crate::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
+use crate::store::ops::ValueAt;
 use crate::store::{Applied, Published};
-use crate::txn::ops::ValueAt;
-use crate::verify::check_pages;
+use crate::tree::btree::ReadError;
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 #[test]
 fn what_is_committed_is_there_after_reopening() {
@@ -30,8 +31,10 @@ fn what_is_committed_is_there_after_reopening() {
         let (engine, report) = Engine::open(disk.clone(), home.path(), options()).expect("opens");
         // Nothing behind it in the journal says that the last frame is committed; the consensus does.
         if engine.applied().txn_id == TxnId(0) {
-            let frame =
-                engine.read_frames(crate::ids::LogIndex(0), crate::ids::LogIndex(1), 1).expect("kept").remove(0);
+            let frame = engine
+                .read_frames(calamus_disk::ids::LogIndex(0), calamus_disk::ids::LogIndex(1), 1)
+                .expect("kept")
+                .remove(0);
             assert!(matches!(engine.apply(&frame), Ok(Applied::Record { how: Published::Decoded, .. })));
         }
         assert_eq!(contents(&engine, "t"), BTreeMap::from([(b"k".to_vec(), b"v".to_vec())]), "{report:?}");
@@ -116,7 +119,7 @@ fn a_large_value_written_over_one_that_is_equal_or_nearly_so_is_whole_in_the_rec
         })
         .expect("a new version");
         let bytes = frame.payload().bytes();
-        let record = crate::txn::record::Record::decode(bytes).expect("a record");
+        let record = crate::store::record::Record::decode(bytes).expect("a record");
         let put = record.operations.iter().find(|operation| operation.key == b"k").expect("the put");
         let ValueAt::Run(start, length) = put.value else { panic!("{:?}", put.value) };
         let pages =
@@ -155,7 +158,7 @@ fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
     drop(reader);
     let (engine, _) = Engine::open(disk, home.path(), small).expect("opens");
     let rest = engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
-    for index in (rest..11).map(crate::ids::LogIndex) {
+    for index in (rest..11).map(calamus_disk::ids::LogIndex) {
         engine.apply(&engine.read_frames(index, index.next(), 1).expect("kept")[0]).expect("applies");
     }
     assert_eq!(contents(&engine, "t").len(), 11);
@@ -215,11 +218,13 @@ fn flip_a_leaf(engine: &Engine) {
     let root = read.tree("t").expect("readable").expect("there").root.expect("not empty");
     let txn = read.txn_id();
     drop(read);
-    let Some(crate::versions::Image::Page(page)) = store.versions.newest_at(root, txn) else { panic!("a version") };
+    let Some(crate::store::versions::Image::Page(page)) = store.versions.newest_at(root, txn) else {
+        panic!("a version")
+    };
     let mut page = (*page).clone();
     page.bytes_mut()[4_000] ^= 1;
     store.versions.drop_version(root, txn);
-    store.versions.push(root, txn, crate::versions::Image::Page(Arc::new(page)));
+    store.versions.push(root, txn, crate::store::versions::Image::Page(Arc::new(page)));
 }
 
 #[test]
@@ -299,7 +304,7 @@ fn a_group_that_comes_and_goes_takes_its_bitmap_with_it() {
     let engine = Engine::create(disk, home.path(), &identity(1), DatabaseId(9), large).expect("new");
     let value = vec![5; 8 << 20];
     let mut number = 0_u8;
-    while u64::from(crate::alloc::PAGES_PER_GROUP) >= engine.status().page_count {
+    while u64::from(crate::tree::alloc::PAGES_PER_GROUP) >= engine.status().page_count {
         commit(&engine, |batch| {
             batch.create_tree("t").expect("works");
             batch.put("t", &[number], &value).expect("fits");

@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::error::StorageError;
-use crate::recovery::Damage;
+use calamus_disk::error::StorageError;
+
+use crate::engine::recovery::Damage;
 use crate::store::ApplyError;
 
 /// Why a directory could not be created or opened. Nothing in it was changed.

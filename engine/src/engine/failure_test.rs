@@ -5,10 +5,11 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use calamus_disk::ids::DatabaseId;
+use calamus_disk::{Disk, LosingDisk, RealDisk, SimDisk};
+
 use super::rig_test::{catch_up, check, commit, contents, identity, options};
 use super::{Engine, EngineOptions};
-use crate::env::{Disk, LosingDisk, RealDisk, SimDisk};
-use crate::ids::DatabaseId;
 
 /// Far above what anything here takes.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -56,7 +57,7 @@ fn a_checkpoint_without_space_is_tried_again_and_loses_nothing() {
         check(&engine);
         assert_eq!(contents(&engine, "t"), expected(0..4));
         // What a kill leaves here is recovered.
-        let left: Arc<dyn Disk> = Arc::new(sim.crash(crate::env::CrashChoice::KeepAll));
+        let left: Arc<dyn Disk> = Arc::new(sim.crash(calamus_disk::CrashChoice::KeepAll));
         let (recovered, _) = Engine::open(left, Path::new("/db"), options()).expect("opens");
         catch_up(&recovered);
         assert_eq!(recovered.applied(), engine.applied());

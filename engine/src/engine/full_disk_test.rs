@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use calamus_disk::{CrashChoice, Disk, Fault, SimDisk, Trouble};
+
 use super::rig_test::{catch_up, check, commit, contents, frame_of, options};
 use super::{Engine, EngineOptions};
-use crate::env::{CrashChoice, Disk, Fault, SimDisk, Trouble};
 use crate::journal::{JournalMode, JournalOptions};
 use crate::space::{SpaceLevel, SpaceOptions};
 use crate::{BatchError, Database, WriteError};

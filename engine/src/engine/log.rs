@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex, RaftId, Term, Timeline};
+
 use super::Engine;
-use crate::error::StorageError;
-use crate::ids::{LogId, LogIndex, RaftId, Term, Timeline};
 use crate::journal::frame::Frame;
 use crate::journal::{Done, Journal, Who};
 

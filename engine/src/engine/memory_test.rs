@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
+use calamus_disk::ids::DatabaseId;
+use calamus_disk::{Disk, RealDisk};
+
 use super::rig_test::{append, check, commit, contents, create, identity, options};
 use super::{Engine, EngineOptions};
-use crate::btree::ReadError;
-use crate::env::{Disk, RealDisk};
-use crate::ids::DatabaseId;
 use crate::journal::frame::Frame;
 use crate::journal::{JournalMode, JournalOptions};
+use crate::tree::btree::ReadError;
 use crate::txn::BatchError;
 
 const LIMIT: usize = 128 << 10;

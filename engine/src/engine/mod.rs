@@ -4,15 +4,16 @@
 //! and executes batches where it leads. The engine keeps the rest: durability, versions, checkpoints, recovery.
 
 mod background;
-mod checkpoint;
-mod current;
+pub(crate) mod checkpoint;
 mod error;
 mod log;
 mod open;
 mod options;
-mod pieces;
 mod pin;
+#[doc(hidden)]
+pub mod recovery;
 mod room;
+pub mod scrub;
 mod status;
 mod tail;
 
@@ -48,30 +49,31 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-pub use checkpoint::CheckpointReport;
-pub(crate) use current::{CurrentStore, ReadersStore};
+pub(crate) use crate::store::current::CurrentStore;
+#[cfg(test)]
+pub(crate) use checkpoint::pieces::Speed;
+pub use checkpoint::steps::CheckpointReport;
 pub use error::OpenError;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
 pub use open::RecoveryReport;
 pub(crate) use open::{Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock};
 pub use options::{EngineOptions, Faults};
-#[cfg(test)]
-pub(crate) use pieces::Speed;
 pub(crate) use pin::Pins;
 pub use pin::{Pin, PinError, PinInfo};
 pub use status::EngineStatus;
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
-use crate::checkpoint::NodeMeta;
-use crate::checkpoint::meta::NodeIdentity;
-use crate::env::Disk;
-use crate::error::StorageError;
-use crate::ids::{DatabaseId, LogId, LogIndex};
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{DatabaseId, LogId, LogIndex};
+
+use crate::engine::scrub::{Scrub, ScrubThread};
 use crate::journal::frame::Frame;
-use crate::scrub::{Scrub, ScrubThread};
-use crate::slots::{SlotDamage, SlotFile};
 use crate::space::Reserve;
+use crate::store::meta::NodeIdentity;
+use crate::store::meta::NodeMeta;
+use crate::store::slots::{SlotDamage, SlotFile};
 use crate::store::{Applied, AppliedState, ApplyError, Counters, StagedState, Store};
 use crate::txn::{Batch, BatchError, ReadTxn};
 use background::{Background, Bell};

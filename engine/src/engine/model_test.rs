@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, RealDisk};
 use proptest::prelude::*;
 
 use super::rig_test::{append, catch_up, check, commit_later, contents, create, data_bytes, frame_of, options};
 use super::{Engine, EngineOptions};
-use crate::env::{Disk, RealDisk};
 use crate::store::{Applied, Published};
 use crate::txn::Batch;
 

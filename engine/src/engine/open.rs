@@ -5,29 +5,29 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{DatabaseId, Digest, Generation, PageNumber, Timeline, TxnId};
+use calamus_disk::{Disk, OpenMode, create_dir_durable};
 use parking_lot::Mutex;
 
 use super::log::{VOTE_SLOT_BYTES, Vote};
 use super::{Background, Bell, Core, CurrentStore, Engine, EngineOptions, Faults, MetaFile, OpenError, Pins};
-use crate::alloc::{Allocator, BitmapPages};
-use crate::btree::{PageRef, ReadError, TreeState};
-use crate::checkpoint::NodeMeta;
-use crate::checkpoint::meta::{NodeIdentity, SLOT_BYTES};
 use crate::damage::{Damage, DamagedPart, FoundBy};
-use crate::env::{Disk, OpenMode, create_dir_durable};
-use crate::error::StorageError;
-use crate::ids::{DatabaseId, Digest, Generation, PageNumber, Timeline, TxnId};
+use crate::engine::recovery::decide::Entries;
+use crate::engine::recovery::replay::{for_each_frame, replay_blindly};
+use crate::engine::recovery::{Decision, Observed, decide};
+use crate::engine::scrub::{Scrub, ScrubThread};
 use crate::journal::frame::CHAIN_START;
 use crate::journal::{Journal, JournalOptions, LogStart, Scan};
-use crate::page::superblock::Superblock;
-use crate::page::{Page, checksum};
-use crate::recovery::decide::Entries;
-use crate::recovery::replay::{for_each_frame, replay_blindly};
-use crate::recovery::{Decision, Observed, decide};
-use crate::scrub::{Scrub, ScrubThread};
-use crate::slots::{Look, SlotDamage, SlotFile};
 use crate::space::Reserve;
+use crate::store::meta::NodeMeta;
+use crate::store::meta::{NodeIdentity, SLOT_BYTES};
+use crate::store::slots::{Look, SlotDamage, SlotFile};
 use crate::store::{AppliedState, Counters, DataFile, Home, Store, StoreLimits, View};
+use crate::tree::alloc::{Allocator, BitmapPages};
+use crate::tree::btree::{PageRef, ReadError, TreeState};
+use crate::tree::page::superblock::Superblock;
+use crate::tree::page::{Page, checksum};
 
 /// What opening found and did.
 #[derive(Clone, Debug)]
@@ -403,7 +403,7 @@ pub(crate) fn open_store(
     Ok(OpenedStore { store, database_id, commit, decision, replayed_blindly, scan })
 }
 
-fn index(state: &AppliedState) -> Option<crate::ids::LogIndex> {
+fn index(state: &AppliedState) -> Option<calamus_disk::ids::LogIndex> {
     state.log_id.map(|log_id| log_id.index)
 }
 
@@ -431,7 +431,7 @@ fn observe(meta: &NodeMeta, journal: &Journal, scan: &Scan) -> Observed {
 /// Applies the frames behind the target that are known committed, with checkpoints in between where memory asks for them.
 pub(crate) fn replay_onwards(
     core: &Core,
-    target: Option<crate::ids::LogId>,
+    target: Option<calamus_disk::ids::LogId>,
     commit: Entries,
 ) -> Result<u64, OpenError> {
     let store = core.store();

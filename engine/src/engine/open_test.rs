@@ -4,17 +4,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{DatabaseId, LogId};
+use calamus_disk::{Disk, DiskInFront, RealDisk, SimDisk};
+
 use super::rig_test::{catch_up, check, commit, contents, create, identity, options};
 use super::{Engine, EngineOptions, OpenError, Paths};
-use crate::checkpoint::NodeMeta;
-use crate::checkpoint::meta::SLOT_BYTES;
-use crate::env::{Disk, DiskInFront, RealDisk, SimDisk};
-use crate::error::StorageError;
-use crate::ids::{DatabaseId, LogId};
+use crate::engine::recovery::Damage;
 use crate::journal::{JournalMode, JournalOptions};
-use crate::recovery::Damage;
-use crate::slots::SlotFile;
 use crate::store::AppliedState;
+use crate::store::meta::NodeMeta;
+use crate::store::meta::SLOT_BYTES;
+use crate::store::slots::SlotFile;
 
 #[test]
 fn a_directory_is_locked_as_long_as_a_reader_or_a_batch_is_open() {

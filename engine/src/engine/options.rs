@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::btree::SplitPolicy;
 use crate::journal::JournalOptions;
 use crate::space::SpaceOptions;
+use crate::tree::btree::SplitPolicy;
 
 /// Sizes and bounds of an engine. The defaults suit a server with a gigabyte of memory and more.
 ///
@@ -51,7 +51,7 @@ pub struct EngineOptions {
     pub recheck_pages: bool,
     /// Whether the engine runs checkpoints by itself, on a thread of its own. Deterministic tests call them.
     pub background: bool,
-    /// How many bytes a second the scrub reads at most, see [`crate::scrub`]; 0 for no scrub but by
+    /// How many bytes a second the scrub reads at most, see [`crate::engine::scrub`]; 0 for no scrub but by
     /// [`Engine::scrub_now`](crate::Engine::scrub_now). Needs `background`.
     pub scrub_bytes_per_second: u64,
     /// How long a pass of the scrub takes, unless it must go faster than it may.

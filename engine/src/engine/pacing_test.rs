@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use calamus_disk::{CountingDisk, RealDisk};
+
 use super::EngineOptions;
-use super::pieces::Speed;
 use crate::Database;
-use crate::env::{CountingDisk, RealDisk};
+use crate::engine::checkpoint::pieces::Speed;
 
 const TREE: &str = "t";
 

@@ -14,10 +14,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use calamus_disk::ids::{Generation, LogIndex};
 use parking_lot::Mutex;
 
 use super::{Core, Engine};
-use crate::ids::{Generation, LogIndex};
 use crate::store::{AppliedState, Store};
 
 /// A pin, for a list of them.

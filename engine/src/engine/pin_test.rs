@@ -4,10 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use calamus_disk::ids::{DatabaseId, LogIndex};
+use calamus_disk::{Disk, SimDisk};
+
 use super::rig_test::{commit, identity, options};
 use super::{Engine, EngineOptions, PinError};
-use crate::env::{Disk, SimDisk};
-use crate::ids::{DatabaseId, LogIndex};
 use crate::journal::JournalOptions;
 
 /// An engine that keeps no more of its journal than it must.

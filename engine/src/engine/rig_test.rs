@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
+use calamus_disk::Disk;
+use calamus_disk::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
+
 use super::{Engine, EngineOptions};
-use crate::checkpoint::meta::NodeIdentity;
-use crate::env::Disk;
-use crate::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
+use crate::care::verify::check_pages;
 use crate::journal::frame::{Frame, FrameKind};
 use crate::journal::{JournalMode, JournalOptions};
+use crate::store::meta::NodeIdentity;
 use crate::txn::{Batch, Staged};
-use crate::verify::check_pages;
 
 pub(crate) fn options() -> EngineOptions {
     EngineOptions {

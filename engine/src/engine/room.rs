@@ -4,9 +4,10 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
+
 use super::{Core, Engine};
-use crate::error::StorageError;
-use crate::patience::Shortage;
+use crate::space::patience::Shortage;
 use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
 use crate::store::Store;
 

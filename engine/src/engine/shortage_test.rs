@@ -4,12 +4,13 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use calamus_disk::ids::{DatabaseId, RaftId, Term};
+use calamus_disk::{CrashChoice, Disk, Fault, RealDisk, SimDisk, Trouble};
+
 use super::rig_test::{catch_up, check, commit, contents, frame_of, identity, options};
 use super::{Engine, EngineOptions, Vote};
-use crate::env::{CrashChoice, Disk, Fault, RealDisk, SimDisk, Trouble};
-use crate::ids::{DatabaseId, RaftId, Term};
 use crate::journal::{JournalMode, JournalOptions};
-use crate::patience::Shortage;
+use crate::space::patience::Shortage;
 use crate::space::{SpaceLevel, SpaceOptions};
 
 const HOME: &str = "/db";

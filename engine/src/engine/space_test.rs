@@ -9,12 +9,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, RealDisk};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::EngineOptions;
 use crate::Database;
-use crate::env::{Disk, RealDisk};
 
 const TREE: &str = "t";
 
@@ -119,7 +119,7 @@ impl Life {
 
 fn assert_sound(directory: &Path) {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let report = crate::offline::check_directory(&disk, directory, &mut |_| ()).unwrap();
+    let report = crate::care::check_directory(&disk, directory, &mut |_| ()).unwrap();
     assert!(report.is_clean(), "{report:#?}");
 }
 

@@ -3,14 +3,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use calamus_disk::ids::{Generation, LogId, LogIndex};
+
 use super::Engine;
 use crate::damage::DamageCounts;
-use crate::ids::{Generation, LogId, LogIndex};
-use crate::patience::Shortage;
-use crate::scrub::ScrubStatus;
+use crate::engine::scrub::ScrubStatus;
 use crate::space::Space;
+use crate::space::patience::Shortage;
 use crate::store::Store;
-use crate::versions::ReaderInfo;
+use crate::store::versions::ReaderInfo;
 
 /// Counters and gauges; sizes in bytes, counters since the engine was opened.
 #[derive(Clone, Debug)]

@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::LogIndex;
+
 use super::{Core, Engine};
-use crate::error::StorageError;
-use crate::ids::LogIndex;
 use crate::journal::frame::Frame;
 use crate::journal::{Journal, Waited};
 
@@ -80,7 +81,7 @@ pub enum TailError {
 
 impl Engine {
     /// A reader of the committed frames from `from` on, that waits for those to come. It reads what a batch of
-    /// transactions became: see [`crate::txn::record`].
+    /// transactions became: see [`crate::store::record`].
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::ids::{DatabaseId, LogId, LogIndex};
+use calamus_disk::{CrashChoice, Disk, SimDisk};
+
 use super::rig_test::{append, commit, commit_later, identity, options};
 use super::{Engine, EngineOptions, JournalTail, TailError, TailNext};
 use crate::database::{Database, Durability};
-use crate::env::{CrashChoice, Disk, SimDisk};
-use crate::ids::{DatabaseId, LogId, LogIndex};
 use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::journal::{JournalMode, JournalOptions};
 

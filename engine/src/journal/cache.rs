@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::LogIndex;
+use calamus_disk::ids::LogIndex;
+
 use crate::journal::frame::Frame;
 
 pub(super) struct Cache {
@@ -64,8 +65,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::LogId;
     use crate::journal::frame::{FrameKind, Payload};
+    use calamus_disk::ids::LogId;
 
     fn cache_of(indexes: std::ops::Range<u64>, bound_bytes: usize) -> Cache {
         let mut cache = Cache::new(bound_bytes);

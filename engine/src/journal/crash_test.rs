@@ -1,7 +1,8 @@
 //! The power goes at every single operation of a journal's life.
 
+use calamus_disk::{CrashChoice, SimDisk};
+
 use super::rig_test::{Op, Rig};
-use crate::env::{CrashChoice, SimDisk};
 
 /// A life with everything in it: groups of several frames and of one, segments begun, left, cut away, purged, recycled;
 /// cuts within a group, at its start, at a segment's start, of everything; attests; jobs that wait together.

@@ -7,9 +7,10 @@
 use std::io::IoSlice;
 use std::path::Path;
 
-use crate::env::{Disk, OpenMode};
-use crate::error::StorageError;
-use crate::ids::JournalPosition;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::JournalPosition;
+use calamus_disk::{Disk, OpenMode};
+
 use crate::journal::JournalOptions;
 use crate::journal::format::{UNIT_BYTES, segment_path};
 use crate::journal::group::{GroupBlock, GroupKind, chain_low};

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
 use super::format::{SEGMENT_HEADER_BYTES, segment_path};
 use super::frame::{FRAME_HEADER_BYTES, Frame, FrameKind, Payload};
 use super::group::{GroupBlock, GroupKind};
 use super::journal_test::{EMPTY, done, end_of, frames_after, small};
 use super::{Journal, JournalMode, LogStart, Scan, inspect};
-use crate::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogId, LogIndex, Term};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 

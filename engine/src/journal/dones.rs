@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::error::StorageError;
+use calamus_disk::error::StorageError;
 
 /// Called with the outcome, by whoever works the queue off, in queue order. Must be quick, and must not wait for the journal.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;

@@ -9,9 +9,10 @@
 
 use std::time::Instant;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::LogIndex;
+
 use super::Journal;
-use crate::error::StorageError;
-use crate::ids::LogIndex;
 use crate::journal::state::State;
 
 /// What somebody waited for.

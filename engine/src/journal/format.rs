@@ -14,7 +14,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 
 /// Blocks and frames start at multiples of this many bytes.
 pub const UNIT_BYTES: u64 = 64;

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use calamus_disk::RealDisk;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
+
 use super::format::{Geometry, LogStart, SEGMENT_HEADER_BYTES, segment_number, segment_path, span, spare_number};
 use super::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
 use super::journal_test::{EMPTY, done, frames_after, small};
 use super::segment::SegmentHeader;
 use super::{Journal, JournalMode};
-use crate::env::RealDisk;
-use crate::ids::{JournalPosition, LogId, LogIndex};
 
 fn block() -> GroupBlock {
     GroupBlock {

@@ -23,7 +23,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::ids::{LogId, LogIndex, NEVER_REACHED, Term};
+use calamus_disk::ids::{LogId, LogIndex, NEVER_REACHED, Term};
 
 /// The size of a frame's header, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 72;
@@ -49,7 +49,7 @@ pub enum FrameKind {
     Blank = 1,
     /// A membership, opaque to the engine.
     Membership = 2,
-    /// A record: see [`crate::txn::record`].
+    /// A record: see [`crate::store::record`].
     Record = 3,
 }
 

@@ -1,10 +1,10 @@
 //! The frame's bytes, and what is made of wrong ones.
 
 use bytes::Bytes;
+use calamus_disk::ids::{LogId, LogIndex};
 use proptest::prelude::*;
 
 use super::frame::{FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, Payload, frame_bytes};
-use crate::ids::{LogId, LogIndex};
 
 fn sample() -> Frame {
     let payload = Payload::new(Bytes::from_static(b"the payload of a frame"));

@@ -18,7 +18,8 @@
 //!     60     4  CRC-32 of bytes 0..60
 //! ```
 
-use crate::ids::{JournalPosition, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogIndex};
+
 use crate::journal::format::UNIT_BYTES;
 
 /// The size of a group block, in bytes.

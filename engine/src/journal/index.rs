@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{JournalPosition, LogId, LogIndex, Term};
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
+
 use crate::journal::format::LogStart;
 
 /// What is known of a frame without reading it.

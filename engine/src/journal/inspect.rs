@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::env::Disk;
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogId, LogIndex};
 use crate::journal::frame::{Frame, FrameKind};
 use crate::journal::walk::Walker;
 

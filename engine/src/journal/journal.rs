@@ -5,11 +5,11 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::{Disk, OpenMode};
 use parking_lot::{Condvar, Mutex};
 
-use crate::env::{self, Disk, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogId, LogIndex};
 use crate::journal::cache::Cache;
 use crate::journal::dones::{Done, panicked};
 use crate::journal::format::{
@@ -26,8 +26,8 @@ use crate::journal::segment::{SegmentHeader, Zeroing, make_zeroed};
 use crate::journal::spare::{self, Spares};
 use crate::journal::state::{InOrder, JournalStats, Segment, State};
 use crate::journal::writer::Writer;
-use crate::patience::{Patience, Shortage};
 use crate::space::Reserve;
+use crate::space::patience::{Patience, Shortage};
 
 /// Who is to work the queue off, in threaded mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Journal {
                 format!("{} is no segment size: multiples of 512 from {MIN_SEGMENT_BYTES}", options.segment_bytes);
             return refuse(std::io::ErrorKind::InvalidInput, what);
         }
-        env::create_dir_durable(&*disk, directory)?;
+        calamus_disk::create_dir_durable(&*disk, directory)?;
         if disk.list_dir(directory)?.iter().any(|name| segment_number(name).is_some()) {
             return refuse(std::io::ErrorKind::AlreadyExists, "a journal is there already".into());
         }
@@ -367,7 +367,7 @@ impl Journal {
     }
 
     /// From now on what finds no space on the disk takes it from `reserve`, and waits when that has none; see
-    /// [`crate::patience`].
+    /// [`crate::space::patience`].
     pub(crate) fn draw_on(&self, reserve: Arc<Reserve>) {
         let shared = self.shared();
         shared.patience.begin(reserve, shared.options.mode == JournalMode::Threaded);

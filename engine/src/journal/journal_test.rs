@@ -6,12 +6,12 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_disk::{Disk, OpenMode, RealDisk};
 
 use super::frame::{Frame, FrameKind, Payload};
 use super::{Done, Journal, JournalMode, JournalOptions, LogStart, Scan, inspect};
-use crate::env::{Disk, OpenMode, RealDisk};
-use crate::error::StorageError;
-use crate::ids::{LogId, LogIndex};
 use crate::journal::CHAIN_START;
 use crate::journal::segment::{Zeroing, make_zeroed};
 
@@ -35,8 +35,13 @@ pub(super) fn frames_after(start: LogStart, term: u64, lengths: &[usize]) -> Vec
         let fill = (index.0 * 31 + term * 7 + *length as u64) as u8;
         let commit = index.0.checked_sub(1).map(LogIndex);
         let payload = Payload::new(Bytes::from(vec![fill; *length]));
-        let frame =
-            Frame::encode(FrameKind::Record, LogId { term: crate::ids::Term(term), index }, commit, end.chain, payload);
+        let frame = Frame::encode(
+            FrameKind::Record,
+            LogId { term: calamus_disk::ids::Term(term), index },
+            commit,
+            end.chain,
+            payload,
+        );
         end = LogStart { previous: Some(frame.log_id()), chain: frame.chain() };
         frame
     };
@@ -250,7 +255,7 @@ fn frames_that_do_not_follow_are_a_broken_invariant() {
 #[test]
 fn the_rest_of_a_spare_is_allocated_when_somebody_waits_for_it() {
     let folder = tempfile::tempdir().expect("a folder");
-    let disk = crate::env::CountingDisk::new(Arc::new(RealDisk::new()));
+    let disk = calamus_disk::CountingDisk::new(Arc::new(RealDisk::new()));
     let path = folder.path().join("spare-1");
     let (length, asked) = (3 << 20, std::cell::Cell::new(0));
     let next = |_| {

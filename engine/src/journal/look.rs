@@ -3,9 +3,10 @@
 
 use std::path::Path;
 
-use crate::env::{BLOCK_BYTES, Disk, OpenMode};
-use crate::error::StorageError;
-use crate::ids::JournalPosition;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::JournalPosition;
+use calamus_disk::{BLOCK_BYTES, Disk, OpenMode};
+
 use crate::journal::format::{Geometry, SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path};
 use crate::journal::group::{GROUP_BLOCK_BYTES, GroupBlock};
 use crate::journal::window::{WINDOW_BYTES, Window};

@@ -3,10 +3,10 @@
 //! `CALAMUS_CASES=10000 cargo test -p calamus-engine --release --lib journal::model` is the long run. A failure prints
 //! the smallest case found and its seed.
 
+use calamus_disk::{CrashChoice, SimDisk};
 use proptest::prelude::*;
 
 use super::rig_test::{Op, Rig};
-use crate::env::{CrashChoice, SimDisk};
 
 fn length() -> impl Strategy<Value = usize> {
     prop_oneof![6 => 0..300_usize, 3 => 300..9000_usize, 1 => 9000..50_000_usize]

@@ -1,6 +1,7 @@
 //! How much space the journal is still to take.
 
-use crate::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
+
 use crate::journal::format::UNIT_BYTES;
 use crate::journal::state::State;
 

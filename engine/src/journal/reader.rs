@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_disk::{BLOCK_BYTES, DiskFile};
 
-use crate::env::{BLOCK_BYTES, DiskFile};
-use crate::error::StorageError;
-use crate::ids::{LogId, LogIndex};
 use crate::journal::format::span;
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
 use crate::journal::index::Entry;
@@ -224,7 +224,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::env::{Disk, OpenMode, RealDisk, SimDisk};
+    use calamus_disk::{Disk, OpenMode, RealDisk, SimDisk};
 
     #[test]
     fn long_runs_are_read_as_short_ones_are() {

@@ -15,7 +15,8 @@
 //! What is made is written on the journal's thread, within one sector: it is there whole or not at all. *Crash before:* as
 //! if nobody had found it.
 
-use crate::ids::{JournalPosition, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogIndex};
+
 use crate::journal::format::{FIRST_SEGMENT, UNIT_BYTES, span};
 use crate::journal::group::{GroupBlock, GroupKind, chain_low};
 use crate::journal::segment::SegmentHeader;

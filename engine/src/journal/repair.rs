@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
-use crate::error::StorageError;
-use crate::ids::LogIndex;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::LogIndex;
+
 use crate::journal::Journal;
 use crate::journal::frame::Frame;
 use crate::journal::run::Shared;

@@ -8,12 +8,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
+
 use super::frame::Frame;
 use super::journal_test::{EMPTY, frames_after, small};
 use super::{Done, Journal, JournalMode, JournalOptions, LogStart, Scan};
-use crate::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use crate::error::StorageError;
-use crate::ids::{LogId, LogIndex};
 
 const DIRECTORY: &str = "/db/journal";
 

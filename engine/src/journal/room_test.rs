@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::SimDisk;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::env::SimDisk;
 use crate::journal::format::MIN_SEGMENT_BYTES;
 use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
 use crate::journal::{Journal, JournalMode};

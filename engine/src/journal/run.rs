@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use parking_lot::{Condvar, Mutex};
 
-use crate::env::Disk;
-use crate::error::StorageError;
 use crate::journal::JournalOptions;
 use crate::journal::dones::{Dones, panicked};
 use crate::journal::format::Geometry;
 use crate::journal::spare;
 use crate::journal::state::{State, Taken, Work};
 use crate::journal::writer::Writer;
-use crate::patience::Patience;
+use crate::space::patience::Patience;
 
 /// The journal counts as idle after this long without work; then its end is attested.
 const IDLE: Duration = Duration::from_millis(50);

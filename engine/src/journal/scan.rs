@@ -9,9 +9,10 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::env::{Disk, DiskFile, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogIndex};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::{Disk, DiskFile, OpenMode};
+
 use crate::journal::JournalOptions;
 use crate::journal::format::{LogStart, segment_path};
 use crate::journal::index::{Entry, Index};

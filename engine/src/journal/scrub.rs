@@ -24,11 +24,11 @@ use std::io::IoSlice;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
 
 use crate::damage::DamagedPart;
-use crate::env::{BLOCK_BYTES, DiskFile, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{LogId, LogIndex};
 use crate::journal::format::{LogStart, SECTOR_BYTES, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span};
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
 use crate::journal::group::{GroupBlock, GroupKind};

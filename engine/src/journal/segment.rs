@@ -20,9 +20,10 @@
 
 use std::path::Path;
 
-use crate::env::{Disk, DiskFile, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{LogId, NEVER_REACHED};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, NEVER_REACHED};
+use calamus_disk::{Disk, DiskFile, OpenMode};
+
 use crate::journal::format::{LogStart, SEGMENT_HEADER_BYTES};
 
 const MAGIC: [u8; 4] = *b"CSEG";

@@ -18,22 +18,22 @@
 //!
 //! The frames that the writer needs a segment for are in the journal already: it cannot refuse them. So where no spare can be
 //! made for want of space, open files or memory, the writer draws on the reserve, or waits, and tries again:
-//! [`crate::patience`]. ([`crate::space`] has the reasons why it should not come to that.) A spare that is only made ahead
+//! [`crate::space::patience`]. ([`crate::space`] has the reasons why it should not come to that.) A spare that is only made ahead
 //! of time takes nothing from the reserve. While space is short, spares that nobody needs are given back.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, OpenMode};
 use parking_lot::MutexGuard;
 
-use crate::env::{Disk, OpenMode};
-use crate::error::StorageError;
 use crate::journal::JournalMode;
 use crate::journal::format::{Geometry, segment_path, spare_number, spare_path};
 use crate::journal::run::Shared;
 use crate::journal::segment::{Zeroing, make_zeroed};
-use crate::patience::{Patience, Shortage};
+use crate::space::patience::{Patience, Shortage};
 
 /// Spares that are kept; more are removed. As many as a checkpoint purges at once: 256 MiB and what was begun meanwhile.
 pub(super) const KEPT_SPARES: usize = 6;

@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
-use crate::env::DiskFile;
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::DiskFile;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
+
 use crate::journal::cache::Cache;
 use crate::journal::dones::{Done, Dones};
 use crate::journal::format::{Geometry, LogStart, SEGMENT_HEADER_BYTES, span};

@@ -5,11 +5,12 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::LogIndex;
+use calamus_disk::{CountingDisk, CrashChoice, Disk, LosingDisk, SimDisk};
+
 use super::journal_test::{EMPTY, done, end_of, frames_after, small};
 use super::{Done, Journal, JournalMode, JournalOptions};
-use crate::env::{CountingDisk, CrashChoice, Disk, LosingDisk, SimDisk};
-use crate::error::StorageError;
-use crate::ids::LogIndex;
 
 fn append(journal: &Journal, lengths: &[usize]) -> Receiver<Result<(), StorageError>> {
     let (callback, outcome) = done();

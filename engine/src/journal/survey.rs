@@ -9,9 +9,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::env::{BLOCK_BYTES, Disk, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::{BLOCK_BYTES, Disk, OpenMode};
+
 use crate::journal::format::{
     Geometry, LogStart, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_number, segment_path, span, spare_number,
 };

@@ -1,11 +1,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::{CrashChoice, Disk, Fault, OpenMode, SimDisk, Trouble};
+
 use super::format::segment_path;
 use super::journal_test::{EMPTY, done, end_of, frames_after, small};
 use super::{Journal, JournalMode, Survey, survey};
-use crate::env::{CrashChoice, Disk, Fault, OpenMode, SimDisk, Trouble};
-use crate::ids::{JournalPosition, LogIndex};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 

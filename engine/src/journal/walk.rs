@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::env::{Disk, DiskFile, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{JournalPosition, LogIndex};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::{Disk, DiskFile, OpenMode};
+
 use crate::journal::format::{
     Geometry, LogStart, SEGMENT_HEADER_BYTES, UNIT_BYTES, is_segment_size, segment_number, segment_path, span,
 };

@@ -7,6 +7,9 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::{Disk, OpenMode, SimDisk};
+
 use super::format::{FIRST_SEGMENT, LogStart, SEGMENT_HEADER_BYTES, segment_path};
 use super::frame::Frame;
 use super::group::{GroupBlock, GroupKind, chain_low};
@@ -14,8 +17,6 @@ use super::journal_test::{EMPTY, frames_after};
 use super::rig_test::end_of;
 use super::segment::SegmentHeader;
 use super::walk::Walker;
-use crate::env::{Disk, OpenMode, SimDisk};
-use crate::ids::{JournalPosition, LogIndex};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 const DIRECTORY: &str = "/";

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::{BLOCK_BYTES, DiskFile};
 
-use crate::env::{BLOCK_BYTES, DiskFile};
-use crate::error::StorageError;
 use crate::journal::format::Geometry;
 
 /// How much is read at once, in bytes, unless a frame is larger.

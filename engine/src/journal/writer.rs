@@ -24,9 +24,10 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
-use crate::env::{BLOCK_BYTES, DiskFile, OpenMode};
-use crate::error::StorageError;
-use crate::ids::JournalPosition;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::JournalPosition;
+use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
+
 use crate::journal::format::{
     Geometry, LogStart, SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span,
 };
@@ -36,7 +37,7 @@ use crate::journal::run::Shared;
 use crate::journal::segment::SegmentHeader;
 use crate::journal::spare;
 use crate::journal::state::{Segment, Written};
-use crate::patience::Patience;
+use crate::space::patience::Patience;
 
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 const _: () = assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES) && UNIT_BYTES <= BLOCK_BYTES);

@@ -26,17 +26,17 @@
 
 use std::sync::Arc;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
 use parking_lot::MutexGuard;
 
 use super::{AppliedState, BatchId, Counters, Head, Mark, Store, View};
-use crate::btree::ReadError;
-use crate::error::StorageError;
-use crate::ids::{Digest, LogId, PageNumber, TxnId};
 use crate::journal::frame::{Frame, FrameKind, Payload};
-use crate::page::superblock::Superblock;
-use crate::page::{Page, checksum};
-use crate::txn::record::{Record, RecordError};
-use crate::versions::Image;
+use crate::store::record::{Record, RecordError};
+use crate::store::versions::Image;
+use crate::tree::btree::ReadError;
+use crate::tree::page::superblock::Superblock;
+use crate::tree::page::{Page, checksum};
 
 /// What applying a frame did. Exhaustive: a consensus answers for each, and could not for one that it does not know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 use parking_lot::{Condvar, Mutex};
 
 use super::Applied;
 use crate::engine::rig_test::{append, commit, create};
-use crate::env::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
-use crate::error::StorageError;
 
 /// Holds up every read of a data file while it is closed.
 #[derive(Default)]

@@ -6,7 +6,7 @@
 //! The map is touched only where a page has content in the state that is read. Beyond the end of the file it would be a
 //! SIGBUS, and the checkpointer cuts the file while others read it. Why that never meets, for whoever reads a page at a
 //! snapshot `s`, finds no version of it and so asks the file; `c` is the finished checkpoint, `t` the target of one that
-//! runs, and `c <= t <= s` (see [`crate::versions`]):
+//! runs, and `c <= t <= s` (see [`crate::store::versions`]):
 //! - The page has content at `s`. Without a version it has not changed since `c`, so it has content at `t` too, and the
 //!   file is not cut below it.
 //! - The page is free at `s`. It may lie beyond the end that the file gets for `t`: the file shrank, and a later record
@@ -34,18 +34,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 use std::time::{Duration, Instant};
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::PageNumber;
+use calamus_disk::{Disk, DiskFile, FileMap, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::PageSums;
 use super::recheck::Recheck;
-use crate::alloc;
-use crate::btree::PageRef;
 use crate::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
-use crate::env::{Disk, DiskFile, FileMap, OpenMode};
-use crate::error::StorageError;
-use crate::ids::PageNumber;
-use crate::page::{PAGE_BYTES, Page, PageKind, checksum};
-use crate::versions::PageBits;
+use crate::store::versions::PageBits;
+use crate::tree::alloc;
+use crate::tree::btree::PageRef;
+use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};
+use crate::tree::raw::mapped_page;
 
 /// Free runs from this length on are punched; shorter ones are written as zeros. A punch of one page costs 145 us and
 /// slows the journal's syncs to a third (design brief, part 6).
@@ -142,7 +143,7 @@ impl DataFile {
         if let Some(map) = &self.map
             && self.verified.contains(number)
         {
-            let page = map.page(number);
+            let page = mapped_page(map, number);
             let is_sound = || self.sums.get(number) == Some(page.checksum()) && checksum::verify(number, page);
             if self.recheck.as_ref().is_none_or(|recheck| recheck.passes(number, is_sound)) {
                 return Ok(PageRef::Mapped(page));
@@ -154,7 +155,7 @@ impl DataFile {
     /// The page in the map, if it was verified.
     pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {
         let map = self.map.as_ref()?;
-        self.verified.contains(number).then(|| map.page(number))
+        self.verified.contains(number).then(|| mapped_page(map, number))
     }
 
     #[cold]
@@ -181,7 +182,7 @@ impl DataFile {
                 self.verified.remove(number);
                 return Err(damage);
             }
-            return Ok(PageRef::Mapped(map.page(number)));
+            return Ok(PageRef::Mapped(mapped_page(map, number)));
         }
         Ok(PageRef::Version(Arc::from(page)))
     }
@@ -312,7 +313,7 @@ impl DataFile {
         }
     }
 
-    /// Writes a damaged page, which must hold this, and makes it durable: see [`crate::scrub`].
+    /// Writes a damaged page, which must hold this, and makes it durable: see [`crate::engine::scrub`].
     pub(crate) fn repair(&self, number: PageNumber, page: &Page) -> Result<(), StorageError> {
         self.file.write_at(&[IoSlice::new(page.bytes())], offset_of(number))?;
         self.file.sync_data()?;

@@ -1,7 +1,8 @@
 use std::sync::{OnceLock, Weak};
 
+use calamus_disk::{FileInFront, RealDisk};
+
 use super::*;
-use crate::env::{FileInFront, RealDisk};
 
 const PAGES: u32 = 100;
 

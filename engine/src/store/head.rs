@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use calamus_disk::ids::{Digest, PageNumber, TxnId};
+
 use super::{Counters, Store, View};
-use crate::alloc::Allocator;
-use crate::btree::ReadError;
-use crate::ids::{Digest, PageNumber, TxnId};
 use crate::journal::frame::Payload;
-use crate::page::superblock::Superblock;
+use crate::tree::alloc::Allocator;
+use crate::tree::btree::ReadError;
+use crate::tree::page::superblock::Superblock;
 
 /// Names a staged batch on this node, since it was started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

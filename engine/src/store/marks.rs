@@ -8,10 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use calamus_disk::ids::{Digest, LogIndex, TxnId};
 use parking_lot::Mutex;
 
 use super::AppliedState;
-use crate::ids::{Digest, LogIndex, TxnId};
 
 /// So many bytes of frames are applied between two marks.
 const MARK_EVERY_BYTES: u64 = 1 << 20;

@@ -19,9 +19,10 @@
 
 use std::sync::atomic::Ordering;
 
+use calamus_disk::ids::TxnId;
+
 use super::Store;
-use crate::ids::TxnId;
-use crate::versions::ReaderInfo;
+use crate::store::versions::ReaderInfo;
 
 impl Store {
     /// Versions beyond this many bytes expire readers that are in the way.

@@ -19,15 +19,28 @@
 //! shard of the version table.
 
 mod apply;
+pub(crate) mod current;
 mod data_file;
 mod head;
 mod marks;
 mod memory;
+pub mod meta;
 mod new_pages;
+pub mod ops;
 mod proof;
 mod recheck;
+pub mod record;
+pub mod slots;
 mod state;
 mod sums;
+pub mod versions;
+
+#[cfg(test)]
+mod meta_test;
+#[cfg(test)]
+mod record_test;
+#[cfg(test)]
+mod slots_test;
 
 #[cfg(test)]
 mod apply_test;
@@ -50,13 +63,14 @@ pub(crate) use proof::{NoProof, carried, digest_of_file};
 pub use state::{AppliedState, View};
 pub(crate) use sums::PageSums;
 
-use crate::alloc::Allocator;
-use crate::btree::{PageRef, PageSource, ReadError, SplitPolicy};
-use crate::env::Disk;
-use crate::ids::{Generation, PageNumber, TxnId};
+use calamus_disk::Disk;
+use calamus_disk::ids::{Generation, PageNumber, TxnId};
+
 use crate::journal::Journal;
+use crate::store::versions::{Image, Readers, VersionTable};
+use crate::tree::alloc::Allocator;
+use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
 use crate::txn::Compaction;
-use crate::versions::{Image, Readers, VersionTable};
 
 /// What a store counts; plain numbers since it was opened.
 #[derive(Default, Debug)]
@@ -179,7 +193,7 @@ impl Store {
     pub(crate) fn page_at(&self, number: PageNumber, snapshot: TxnId) -> Result<PageRef<'_>, ReadError> {
         match self.versions.newest_at(number, snapshot) {
             Some(Image::Page(page)) => Ok(PageRef::Version(page)),
-            Some(Image::Free) => Ok(PageRef::Version(Arc::from(crate::page::Page::zeroed()))),
+            Some(Image::Free) => Ok(PageRef::Version(Arc::from(crate::tree::page::Page::zeroed()))),
             None => Ok(self.data.read(number)?),
         }
     }
@@ -201,7 +215,7 @@ impl Store {
     }
 
     /// The page as the map has it, if every snapshot that may be read sees it there.
-    pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&crate::page::Page> {
+    pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&crate::tree::page::Page> {
         if self.versions.has_any(number) { None } else { self.data.page_at_hand(number) }
     }
 

@@ -17,11 +17,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::PageNumber;
+use calamus_disk::{DiskFile, WriteBehind};
 
-use crate::env::{DiskFile, WriteBehind};
-use crate::error::StorageError;
-use crate::ids::PageNumber;
-use crate::page::PAGE_BYTES;
+use crate::tree::page::PAGE_BYTES;
 
 use super::data_file::{PUNCH_FROM_PAGES, offset_of};
 
@@ -155,7 +155,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::env::{Disk, OpenMode, SimDisk};
+    use calamus_disk::{Disk, OpenMode, SimDisk};
 
     /// Runs of any length with gaps of any length: the file has each page in its place, and zeros elsewhere.
     #[test]

@@ -23,11 +23,12 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
+use calamus_disk::DiskFile;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Digest, PageNumber};
+
 use super::data_file::offset_of;
-use crate::env::DiskFile;
-use crate::error::StorageError;
-use crate::ids::{Digest, PageNumber};
-use crate::page::{PAGE_BYTES, Page, checksum};
+use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
 /// Pages that are read at a time: 1 MiB.
 const BLOCK_PAGES: u64 = 128;

@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::ids::{Digest, PageNumber};
+use calamus_disk::{Disk, DiskFile, Fault, OpenMode, SimDisk, Trouble};
+
 use super::data_file::offset_of;
 use super::proof::*;
-use crate::env::{Disk, DiskFile, Fault, OpenMode, SimDisk, Trouble};
-use crate::ids::{Digest, PageNumber};
-use crate::page::{Page, checksum};
+use crate::tree::page::{Page, checksum};
 
 /// A file of so many pages, of which every seventh is free, and its digest.
 fn file_of(page_count: u32) -> (SimDisk, Arc<dyn DiskFile>, Digest) {

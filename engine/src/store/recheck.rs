@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::ids::PageNumber;
+use calamus_disk::ids::PageNumber;
 
 const PERIOD_MILLIS: u128 = 8;
 /// Pages that share a slot are only verified more often.

@@ -1,10 +1,10 @@
 //! The applied state, in a few numbers.
 
 use bytes::Bytes;
+use calamus_disk::ids::{Digest, LogId, Timeline, TxnId};
 
-use crate::ids::{Digest, LogId, Timeline, TxnId};
-use crate::page::superblock::Superblock;
-use crate::txn::record::RecordHeader;
+use crate::store::record::RecordHeader;
+use crate::tree::page::superblock::Superblock;
 
 /// A point in the log, and the state after it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

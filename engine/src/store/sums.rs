@@ -8,7 +8,7 @@
 //!   version, nobody reads the page from the file, and nobody compares;
 //! - the first reading of a page that nobody has read yet in this process: what was found is taken for right, since
 //!   nothing says otherwise. The scrub proves all of them together: at the end of a pass the sum of the table must be the
-//!   digest of the finished checkpoint ([`crate::scrub`]).
+//!   digest of the finished checkpoint ([`crate::engine::scrub`]).
 //!
 //! It takes 8 bytes for each page, a thousandth of the file, in leaves of 8 KiB that come into being when they are first
 //! used.
@@ -16,7 +16,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::ids::{Digest, PageNumber};
+use calamus_disk::ids::{Digest, PageNumber};
 
 /// Entries of a leaf, and leaves of a branch.
 const WIDTH: usize = 1 << 10;

@@ -3,25 +3,25 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use calamus_disk::ids::{Digest, PageNumber, Timeline, TxnId};
 use parking_lot::ArcMutexGuard;
 
 use super::error::BatchError;
 use super::in_tree::InTree;
 use super::names::TreeNames;
-use super::ops::OperationKind;
 use super::pages::BatchPages;
-use super::record::RECORD_HEADER_BYTES;
 use super::savepoint::OpenTxn;
 use super::trees::{OpenTrees, TreeInfo};
-use crate::btree::{
+use crate::journal::frame::MAX_PAYLOAD_BYTES;
+use crate::store::Store;
+use crate::store::ops::OperationKind;
+use crate::store::record::RECORD_HEADER_BYTES;
+use crate::tree::btree::{
     self, Appended, Cursor, Edge, Entry, MAX_KEY_BYTES, MAX_VALUE_BYTES, PageRef, PageSource, ReadError, Step,
     TreeKind, TreeState,
 };
-use crate::ids::{Digest, PageNumber, Timeline, TxnId};
-use crate::journal::frame::MAX_PAYLOAD_BYTES;
-use crate::page::PAGE_BYTES;
-use crate::page::superblock::Superblock;
-use crate::store::Store;
+use crate::tree::page::PAGE_BYTES;
+use crate::tree::page::superblock::Superblock;
 
 /// How much larger than its record the changed pages of a batch may be in memory. The record of a page that changed in a
 /// few bytes is a hundredth of the page; what is between is a matter of memory, not of the journal.

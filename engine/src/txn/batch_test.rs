@@ -4,18 +4,19 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::ids::{DatabaseId, PageNumber};
+use calamus_disk::{Disk, SimDisk};
+
 use super::names::MAX_NAMES;
-use super::ops::{OperationKind, OperationView, ValueAt};
 use super::pages::MAX_FREED_PAGES;
 use super::{Batch, BatchError, PAGES_PER_RECORD};
-use crate::btree::TreeState;
 use crate::engine::rig_test::{commit, create, identity, options};
 use crate::engine::{Engine, EngineOptions};
-use crate::env::{Disk, SimDisk};
-use crate::ids::{DatabaseId, PageNumber};
 use crate::journal::JournalOptions;
 use crate::journal::frame::FRAME_HEADER_BYTES;
-use crate::page::PAGE_BYTES;
+use crate::store::ops::{OperationKind, OperationView, ValueAt};
+use crate::tree::btree::TreeState;
+use crate::tree::page::PAGE_BYTES;
 
 /// With a journal whose segments hold the longest record there can be.
 fn engine() -> Engine {
@@ -44,7 +45,7 @@ fn a_batch_names_no_more_trees_than_its_record_can() {
     batch.put("7", b"k", b"v").expect("its name is there already");
     batch.commit_txn();
     let staged = batch.seal(1).expect("it fits").expect("changed something");
-    let record = super::record::Record::decode(staged.payload.bytes()).expect("a record");
+    let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     assert_eq!((record.trees.len(), record.operations.len()), (MAX_NAMES, MAX_NAMES + 1));
 }
 
@@ -146,7 +147,7 @@ fn a_freed_run_counts_once() {
     let grown = batch.record_bytes_bound() - before;
     assert!(grown < 4 * PAGE_BYTES, "1,027 pages in a run, and the bitmap: {grown}");
     let staged = batch.seal(1).expect("fits").expect("changed something");
-    let record = super::record::Record::decode(staged.payload.bytes()).expect("a record");
+    let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     assert!(
         record.freed.iter().map(|(_, count)| count).sum::<u32>() > 1_024 && record.freed.len() <= 2,
         "{:?}",
@@ -173,7 +174,7 @@ fn ranges_cost_what_lies_in_them() {
     }
     batch.commit_txn();
     let staged = batch.seal(1).expect("fits").expect("changed something");
-    let record = super::record::Record::decode(staged.payload.bytes()).expect("a record");
+    let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     let in_place = |operation: &&OperationView| matches!(operation.value, ValueAt::Span(..));
     assert_eq!(record.operations.iter().filter(in_place).count(), 60, "those that are still in the tree");
     for operation in &record.operations {

@@ -21,11 +21,12 @@
 //! What limits it: a place for a long run must exist below, so runs of hundreds of pages in a file full of small holes
 //! stay; and a database that nobody writes to keeps its length.
 
+use calamus_disk::ids::PageNumber;
+
 use super::Batch;
 use super::error::BatchError;
-use crate::btree::{self, Cursor, SettleLimits, SettlePlace};
-use crate::ids::PageNumber;
-use crate::page::PAGE_BYTES;
+use crate::tree::btree::{self, Cursor, SettleLimits, SettlePlace};
+use crate::tree::page::PAGE_BYTES;
 
 /// So many free pages are never too many.
 const FREE_PAGES: u32 = 4;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::page::{PAGE_BYTES, Page};
+use crate::tree::page::{PAGE_BYTES, Page};
 
 /// Two changed places closer than this become one range: a range costs four bytes of header.
 const JOIN_BYTES: usize = 8;

@@ -10,8 +10,8 @@ use std::ops::Bound;
 
 use super::Batch;
 use super::error::BatchError;
-use crate::btree::multi::{self, Keys};
-use crate::btree::{self, TreeKind, TreeState};
+use crate::tree::btree::multi::{self, Keys};
+use crate::tree::btree::{self, TreeKind, TreeState};
 
 /// What [`Batch::drop_tree_part`] did. Exhaustive: there is no fourth way for it to end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,10 +1,11 @@
 //! Why a batch cannot go on.
 
+use calamus_disk::error::StorageError;
+
 use super::names::MAX_NAMES;
 use super::trees::MAX_NAME_BYTES;
-use crate::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind};
-use crate::error::StorageError;
 use crate::space::DiskFull;
+use crate::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind};
 
 /// Why an operation of a batch failed. Something of the operation may be left: the caller rolls the transaction back.
 #[derive(Debug, Clone, thiserror::Error)]

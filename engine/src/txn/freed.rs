@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::PageNumber;
+use calamus_disk::ids::PageNumber;
 
 /// A set of pages. No two runs touch.
 #[derive(Default)]

@@ -11,10 +11,8 @@ mod freed;
 mod in_tree;
 mod multi;
 mod names;
-pub mod ops;
 mod pages;
 mod read;
-pub mod record;
 mod reserve;
 mod savepoint;
 mod seal;
@@ -28,14 +26,14 @@ mod multi_test;
 #[cfg(test)]
 mod part_test;
 #[cfg(test)]
-mod record_test;
-#[cfg(test)]
 mod savepoint_test;
 #[cfg(test)]
 mod values_test;
 #[cfg(test)]
 mod write_cursor_test;
 
+#[doc(hidden)]
+pub use crate::store::{ops, record};
 pub use batch::{Batch, PAGES_PER_RECORD};
 pub(crate) use compact::Compaction;
 pub use drop::DropProgress;

@@ -1,15 +1,15 @@
-//! Multi-value trees in a batch, and in a snapshot: see [`crate::btree::multi`].
+//! Multi-value trees in a batch, and in a snapshot: see [`crate::tree::btree::multi`].
 
 use std::ops::Bound;
 
 use super::batch::{Batch, PendingValue, check_bounds, check_key, encode_range};
 use super::error::BatchError;
-use super::ops::OperationKind;
 use super::pages::BatchPages;
 use super::read::{ReadTxn, TreeView};
 use super::trees::OpenTrees;
-use crate::btree::multi::{self, Keys, ValuesCursor};
-use crate::btree::{ReadError, TreeKind, TreeState};
+use crate::store::ops::OperationKind;
+use crate::tree::btree::multi::{self, Keys, ValuesCursor};
+use crate::tree::btree::{ReadError, TreeKind, TreeState};
 
 pub(super) fn check_value(value: &[u8]) -> Result<(), BatchError> {
     multi::check_value(value).map_err(|_| BatchError::SortedValueLength(value.len()))

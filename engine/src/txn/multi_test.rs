@@ -4,15 +4,16 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::ops::{OperationKind, ValueAt};
-use super::record::Record;
+use calamus_disk::ids::TxnId;
+use calamus_disk::{Disk, SimDisk};
+
 use super::{BatchError, DropProgress, TreeInfo};
-use crate::btree::{ReadError, TreeKind};
+use crate::care::verify::check_pages;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, create};
-use crate::env::{Disk, SimDisk};
-use crate::ids::TxnId;
-use crate::verify::check_pages;
+use crate::store::ops::{OperationKind, ValueAt};
+use crate::store::record::Record;
+use crate::tree::btree::{ReadError, TreeKind};
 
 fn engine() -> Engine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));

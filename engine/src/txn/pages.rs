@@ -9,14 +9,15 @@ use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 
+use calamus_disk::ids::{PageNumber, TxnId};
+
 use super::freed::FreedPages;
-use crate::alloc::{self, Allocator, BitmapPages};
-use crate::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy};
-use crate::ids::{PageNumber, TxnId};
-use crate::page::{PAGE_BYTES, Page};
-use crate::raw;
 use crate::store::Store;
-use crate::versions::PageHasher;
+use crate::store::versions::PageHasher;
+use crate::tree::alloc::{self, Allocator, BitmapPages};
+use crate::tree::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy};
+use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::raw;
 
 /// The most pages that a batch may free: 32 GiB, and a few hundred megabytes of versions on each node.
 pub const MAX_FREED_PAGES: u64 = 4 << 20;

@@ -5,14 +5,14 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, Fault, SimDisk, Trouble};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::record::Record;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create};
-use crate::env::{Disk, Fault, SimDisk, Trouble};
 use crate::journal::frame::Frame;
+use crate::store::record::Record;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -113,8 +113,11 @@ fn to_free_a_page_nobody_reads_it_that_this_process_has_written() {
         txn.put("t", b"k", &[7; 80_000]).expect("fits");
     });
     let (store, applied) = (engine.core.store(), engine.applied().txn_id);
-    let sums =
-        || (2..10).map(|page| store.checksum_at(crate::ids::PageNumber(page), applied)).collect::<Result<Vec<_>, _>>();
+    let sums = || {
+        (2..10)
+            .map(|page| store.checksum_at(calamus_disk::ids::PageNumber(page), applied))
+            .collect::<Result<Vec<_>, _>>()
+    };
     let before = sums().expect("in memory");
     engine.checkpoint().expect("works");
     sim.plan(Trouble::new(Fault::FailRead).of("data"));

@@ -2,13 +2,14 @@
 
 use std::ops::Bound;
 
+use calamus_disk::ids::{PageNumber, TxnId};
+
 use super::trees::{self, TreeInfo};
-use crate::btree::{self, Cursor, Entry, PageRef, PageSource, Range, ReadError, TreeState};
-use crate::engine::ReadersStore;
-use crate::ids::{PageNumber, TxnId};
-use crate::page::Page;
 use crate::store::View;
-use crate::versions::Registration;
+use crate::store::current::ReadersStore;
+use crate::store::versions::Registration;
+use crate::tree::btree::{self, Cursor, Entry, PageRef, PageSource, Range, ReadError, TreeState};
+use crate::tree::page::Page;
 
 /// A snapshot of the applied state. Never blocks a writer, and is never blocked by one. Threads may share it; a clone is
 /// another reader of the same snapshot.

@@ -2,13 +2,14 @@
 
 use std::io;
 
+use calamus_disk::ids::{PageNumber, TxnId};
+
 use super::batch::{Batch, PendingValue, check_key};
 use super::error::BatchError;
-use super::ops::OperationKind;
 use super::pages::BatchPages;
-use crate::btree::{self, MAX_VALUE_BYTES, PageStore, ValueLocation};
-use crate::ids::{PageNumber, TxnId};
-use crate::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
+use crate::store::ops::OperationKind;
+use crate::tree::btree::{self, MAX_VALUE_BYTES, PageStore, ValueLocation};
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 /// A value that was put and is to be filled, from its first byte to its last. What is not filled stays zero.
 ///

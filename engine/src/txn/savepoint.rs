@@ -11,11 +11,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use calamus_disk::ids::TxnId;
+
 use super::batch::{Batch, PendingValue};
 use super::error::BatchError;
 use super::pages::PagesMark;
 use super::trees::OpenTrees;
-use crate::ids::TxnId;
 use crate::space::Footprint;
 
 /// A place in an open transaction that it can go back to: see [`Batch::savepoint`].

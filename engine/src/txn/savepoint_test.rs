@@ -5,13 +5,13 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::{CrashChoice, Disk, SimDisk};
 use proptest::prelude::*;
 
 use super::{Batch, BatchError, Savepoint, Staged};
-use crate::btree::MAX_VALUE_BYTES;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, catch_up, check, contents, create, frame_of, options};
-use crate::env::{CrashChoice, Disk, SimDisk};
+use crate::tree::btree::MAX_VALUE_BYTES;
 
 const TREES: [&str; 3] = ["a", "b", "c"];
 const MULTI: &str = "multi";

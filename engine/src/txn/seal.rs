@@ -5,17 +5,20 @@ use std::hash::BuildHasherDefault;
 use std::ops::Range;
 use std::sync::Arc;
 
+use calamus_disk::ids::{Digest, PageNumber, TxnId};
+
 use super::batch::{Batch, Pending, PendingValue};
 use super::diff;
 use super::error::BatchError;
-use super::ops::{self, OperationKind, ValueRef};
-use super::record::{Counts, DIFF_HEADER_BYTES, RANGE_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter};
-use crate::btree::{self, PageSource, TreeState, ValueLocation};
-use crate::ids::{Digest, PageNumber, TxnId};
 use crate::journal::frame::Payload;
-use crate::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
+use crate::store::ops::{self, OperationKind, ValueRef};
+use crate::store::record::{
+    Counts, DIFF_HEADER_BYTES, RANGE_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
+};
+use crate::store::versions::{Image, PageHasher};
 use crate::store::{BatchId, StagedBatch};
-use crate::versions::{Image, PageHasher};
+use crate::tree::btree::{self, PageSource, TreeState, ValueLocation};
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
 
 /// A batch that has ended: what to propose.
 #[derive(Clone, Debug)]
@@ -117,7 +120,7 @@ impl Batch {
         {
             self.superblock.wall_time_micros = wall_time_micros;
         }
-        let page = crate::btree::PageStore::page_mut(&mut self.pages, PageNumber(0))?;
+        let page = crate::tree::btree::PageStore::page_mut(&mut self.pages, PageNumber(0))?;
         self.superblock.encode(page);
         Ok(())
     }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::TxnId;
+
 use super::error::BatchError;
 use super::pages::BatchPages;
-use crate::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, TreeState};
-use crate::error::StorageError;
-use crate::ids::TxnId;
+use crate::tree::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, TreeState};
 
 /// The longest name of a tree, in bytes.
 pub const MAX_NAME_BYTES: usize = 255;

@@ -4,14 +4,15 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::ops::{OperationKind, ValueAt};
-use super::record::Record;
+use calamus_disk::{Disk, SimDisk};
+
 use super::{Batch, BatchError, DropProgress, Staged};
-use crate::btree::MAX_VALUE_BYTES;
 use crate::database::Database;
 use crate::engine::{Engine, EngineOptions};
-use crate::env::{Disk, SimDisk};
-use crate::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
+use crate::store::ops::{OperationKind, ValueAt};
+use crate::store::record::Record;
+use crate::tree::btree::MAX_VALUE_BYTES;
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 fn database() -> (Arc<dyn Disk>, Database) {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));

@@ -12,12 +12,13 @@
 
 use std::ops::Bound;
 
+use calamus_disk::ids::TxnId;
+
 use super::batch::Batch;
 use super::error::BatchError;
 use super::pages::BatchPages;
-use crate::btree::multi::Keys;
-use crate::btree::{self, Entry, Range, ReadError};
-use crate::ids::TxnId;
+use crate::tree::btree::multi::Keys;
+use crate::tree::btree::{self, Entry, Range, ReadError};
 
 /// A place in a tree of an open transaction, for reading and writing there. See [`Batch::cursor_mut`].
 pub struct WriteCursor<'b> {

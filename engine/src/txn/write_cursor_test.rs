@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, RealDisk};
 use proptest::prelude::*;
 
 use super::{Batch, BatchError, WriteCursor};
 use crate::engine::rig_test::{commit, contents, create};
-use crate::env::{Disk, RealDisk};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 

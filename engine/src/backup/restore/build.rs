@@ -3,6 +3,9 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use calamus_disk::ids::{PageNumber, TxnId};
+use calamus_disk::{OpenMode, WriteBehind};
+
 use super::RestoreOptions;
 use super::place::Place;
 use crate::backup::catalog::Backup;
@@ -14,14 +17,12 @@ use crate::backup::progress::{Meter, Stage};
 use crate::backup::store::BackupStore;
 use crate::backup::track::Track;
 use crate::engine::Paths;
-use crate::env::{OpenMode, WriteBehind};
-use crate::ids::{PageNumber, TxnId};
+use crate::engine::recovery::in_place::PutError;
+use crate::engine::recovery::replay::BlindReplay;
 use crate::journal::frame::Frame;
-use crate::page::PAGE_BYTES;
-use crate::page::superblock::Superblock;
-use crate::recovery::in_place::PutError;
-use crate::recovery::replay::BlindReplay;
 use crate::store::{AppliedState, DataFile, NewPages, NoProof, carried, digest_of_file, offset_of};
+use crate::tree::page::PAGE_BYTES;
+use crate::tree::page::superblock::Superblock;
 
 /// A state that was restored and verified.
 pub(super) struct Built {

@@ -3,18 +3,19 @@
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex, Timeline};
 use serde::{Deserialize, Serialize};
 
 use super::RestoreError;
 use super::build::Built;
 use super::place::Place;
-use crate::checkpoint::meta::NodeIdentity;
-use crate::checkpoint::{NodeMeta, write_pages};
+use crate::engine::checkpoint::write_pages;
 use crate::engine::{EngineOptions, Paths, open_store};
-use crate::error::StorageError;
-use crate::ids::{LogId, LogIndex, Timeline};
 use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::journal::{Journal, LogStart};
+use crate::store::meta::NodeIdentity;
+use crate::store::meta::NodeMeta;
 use crate::store::{AppliedState, Counters, Store};
 use crate::txn::Batch;
 

@@ -1,10 +1,11 @@
 //! The restores that led to a database, as its tree `$timelines` tells them.
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Timeline, TxnId};
+
 use super::fork::{Fork, TREE};
 use crate::Engine;
-use crate::btree::ReadError;
-use crate::error::StorageError;
-use crate::ids::{Timeline, TxnId};
+use crate::tree::btree::ReadError;
 
 /// A restore that led to a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -46,17 +46,18 @@ use bytes::Bytes;
 
 pub use lineage::ForkPoint;
 
+use calamus_disk::Disk;
+use calamus_disk::ids::{ClusterId, RaftId, Timeline, TxnId};
+
 use super::Backups;
 use super::error::RestoreError;
 use super::id::BackupId;
 use super::manifest::Position;
 use super::progress::{Meter, OnProgress, Stopped};
 use super::surroundings::Surroundings;
-use crate::checkpoint::meta::NodeIdentity;
 use crate::engine::EngineOptions;
-use crate::env::Disk;
-use crate::ids::{ClusterId, RaftId, Timeline, TxnId};
 use crate::store::AppliedState;
+use crate::store::meta::NodeIdentity;
 
 impl From<Stopped> for RestoreError {
     fn from(_: Stopped) -> Self {

@@ -16,6 +16,8 @@
 
 use std::ops::Range;
 
+use calamus_disk::ids::TxnId;
+
 use super::plan;
 use crate::backup::catalog::Catalog;
 use crate::backup::error::{ChainError, RestoreError};
@@ -26,7 +28,6 @@ use crate::backup::output::manifest_name;
 use crate::backup::progress::{Meter, Stage};
 use crate::backup::track::Track;
 use crate::backup::{BackupId, Backups};
-use crate::ids::TxnId;
 
 /// A search for one moment.
 struct Search {

@@ -15,14 +15,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Generation, Term};
+use calamus_disk::{Disk, OpenMode, belongs_to_file_system, create_dir_durable};
+
 use super::RestoreError;
-use crate::checkpoint::NodeMeta;
-use crate::checkpoint::meta::SLOT_BYTES;
 use crate::engine::{Engine, Paths, VOTE_SLOT_BYTES, Vote, read_meta, remove_other_generations, take_lock};
-use crate::env::{Disk, OpenMode, belongs_to_file_system, create_dir_durable};
-use crate::error::StorageError;
-use crate::ids::{Generation, Term};
-use crate::slots::SlotFile;
+use crate::store::meta::NodeMeta;
+use crate::store::meta::SLOT_BYTES;
+use crate::store::slots::SlotFile;
 
 const MARK: &str = "restoring";
 

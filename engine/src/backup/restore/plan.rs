@@ -1,10 +1,11 @@
 //! Which backups a restore reads.
 
+use calamus_disk::ids::TxnId;
+
 use crate::backup::BackupId;
 use crate::backup::catalog::{Backup, BackupProblem, Catalog};
 use crate::backup::error::{ChainError, RestoreError};
 use crate::backup::manifest::Manifest;
-use crate::ids::TxnId;
 
 /// The full backup and the increments that lead to transaction `until`, or to the end, in order.
 ///

@@ -14,6 +14,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{ClusterId, LogId, LogIndex, PageNumber, RaftId, Timeline, TxnId};
+use calamus_disk::{Disk, OpenMode};
+
 use super::build::{Built, differs, prove};
 use super::fork::{self, New};
 use super::place::Place;
@@ -21,17 +25,14 @@ use super::{NewNode, RestoreError};
 use crate::backup::progress::{Meter, OnProgress};
 use crate::backup::surroundings::Surroundings;
 use crate::backup::track::Track;
-use crate::checkpoint::NodeMeta;
-use crate::checkpoint::meta::NodeIdentity;
+use crate::engine::recovery::in_place::PutError;
+use crate::engine::recovery::replay::{BlindReplay, timeline_of};
 use crate::engine::{Engine, EngineOptions, OpenError, Paths, read_meta, take_read_lock};
-use crate::env::{Disk, OpenMode};
-use crate::error::StorageError;
-use crate::ids::{ClusterId, LogId, LogIndex, PageNumber, RaftId, Timeline, TxnId};
 use crate::journal::frame::Frame;
-use crate::page::superblock::Superblock;
-use crate::recovery::in_place::PutError;
-use crate::recovery::replay::{BlindReplay, timeline_of};
+use crate::store::meta::NodeIdentity;
+use crate::store::meta::NodeMeta;
 use crate::store::{AppliedState, DataFile};
+use crate::tree::page::superblock::Superblock;
 
 /// The largest data file that is looked at, in bytes of address space.
 const MAP_BYTES: u64 = 1 << 40;

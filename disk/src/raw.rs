@@ -1,0 +1,132 @@
+//! The `unsafe` code of this crate: a shared map of a file, and the handler of faults in it.
+#![allow(unsafe_code)]
+
+use std::ffi::{c_int, c_void};
+use std::path::Path;
+use std::sync::{Once, OnceLock};
+
+use memmap2::{Mmap, MmapOptions};
+
+use crate::ids::{PAGE_BYTES, PageNumber};
+use crate::map_fault::{self, LINE_BYTES, Listed};
+
+/// A read-only map that may be longer than its file. Outside of the engine it can only be passed on: what makes it sound
+/// (who changes the file, and how far it may be read) is not for others to promise.
+pub struct FileMap {
+    /// Before `map`, so that it is dropped first.
+    _listed: Listed,
+    map: Mmap,
+}
+
+impl FileMap {
+    /// Maps the first `length` bytes of `file`. A fault in the map ends the process, with a line that names `path`.
+    ///
+    /// # Errors
+    /// Those of `mmap`; `OutOfMemory` also where the processor has no such addresses.
+    pub(crate) fn new(file: &std::fs::File, path: &Path, length: u64) -> std::io::Result<Self> {
+        let length = usize::try_from(length).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
+        // SAFETY: the map is shared and read-only. The file belongs to this process as long as the map lives (the
+        // store that the map is part of holds the directory's lock), and bytes of it change only by the checkpointer,
+        // which by contract never touches a page that a live reader may hold a slice of. Bytes beyond the end of the
+        // file are reached only through `page`, whose contract forbids it.
+        let map = unsafe { MmapOptions::new().len(length).map(file)? };
+        handle_bus_errors();
+        Ok(Self { _listed: Listed::new(path, map.as_ptr().addr(), map.len()), map })
+    }
+
+    /// How much of the file is in the map, in bytes: it may be less than was asked for.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.map.len() as u64
+    }
+
+    /// The bytes of a page. Reading a page past the end of the file raises SIGBUS.
+    ///
+    /// # Safety
+    /// The page must not be written in the file while the reference lives.
+    ///
+    /// # Panics
+    /// When the page lies outside the map.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub unsafe fn page(&self, number: PageNumber) -> &[u8; PAGE_BYTES] {
+        let start = number.0 as usize * PAGE_BYTES;
+        self.map[start..start + PAGE_BYTES].try_into().expect("a slice of the length of a page")
+    }
+}
+
+/// What SIGBUS did before the engine took it.
+static FORMER: OnceLock<libc::sigaction> = OnceLock::new();
+
+/// Installs [`on_bus_error`], once for the process.
+fn handle_bus_errors() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        // SAFETY: all zeros is a valid `sigaction`, with an empty mask. The pointers are to locals, or null where that is
+        // allowed. The handler has the signature that `SA_SIGINFO` asks for.
+        unsafe {
+            let (mut former, mut action): (libc::sigaction, libc::sigaction) = std::mem::zeroed();
+            libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut former);
+            FORMER.get_or_init(|| former);
+            action.sa_sigaction = on_bus_error as *const () as usize;
+            action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | (former.sa_flags & libc::SA_RESTART);
+            action.sa_mask = former.sa_mask;
+            libc::sigaction(libc::SIGBUS, &raw const action, std::ptr::null_mut());
+        }
+    });
+}
+
+/// Reports a fault in a mapped data file and ends the process, which to the directory is a crash. It cannot go on: the reader
+/// holds a slice of a page that it takes for verified. Any other SIGBUS does what it did before. Async-signal-safe.
+extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+    /// An unread log must not keep the process alive.
+    const LOG_WAIT_MILLIS: c_int = 2000;
+    // SAFETY: the kernel passes a valid `info`. With a positive code it is of a fault, and holds an address.
+    let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
+    let mut buffer = [0; LINE_BYTES];
+    if let Some(line) = address.and_then(|address| map_fault::describe(address, &mut buffer)) {
+        let mut log = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
+        // SAFETY: the pointers are to locals of the given lengths.
+        unsafe {
+            if libc::poll(&raw mut log, 1, LOG_WAIT_MILLIS) > 0 {
+                libc::write(log.fd, line.as_ptr().cast(), line.len());
+            }
+            libc::_exit(libc::EXIT_FAILURE);
+        }
+    }
+    type Plain = extern "C" fn(c_int);
+    type WithInfo = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
+    let (handler, flags) = FORMER.get().map_or((libc::SIG_DFL, 0), |former| (former.sa_sigaction, former.sa_flags));
+    // SAFETY: a handler other than the two constants is a function, whose signature its flags tell.
+    unsafe {
+        if flags & libc::SA_RESETHAND != 0 {
+            libc::signal(signal, libc::SIG_DFL);
+        }
+        match handler {
+            // A fault cannot be ignored.
+            libc::SIG_IGN if address.is_none() => {}
+            libc::SIG_DFL | libc::SIG_IGN => {
+                libc::signal(signal, libc::SIG_DFL);
+                libc::raise(signal);
+            }
+            _ if flags & libc::SA_SIGINFO != 0 => {
+                std::mem::transmute::<usize, WithInfo>(handler)(signal, info, context)
+            }
+            _ => std::mem::transmute::<usize, Plain>(handler)(signal),
+        }
+    }
+}
+
+#[cfg(test)]
+impl FileMap {
+    /// All mapped bytes.
+    pub(crate) fn contents(&self) -> &[u8] {
+        &self.map
+    }
+
+    /// The map as one that is not the engine's.
+    pub(crate) fn unlisted(self) -> Mmap {
+        self.map
+    }
+}

@@ -1,0 +1,4 @@
+//! What a consensus layer needs from the engine.
+
+pub mod feed;
+pub mod seed;

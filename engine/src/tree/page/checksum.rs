@@ -1,0 +1,31 @@
+//! Page checksums, and the digest of a whole state.
+//!
+//! The digest is the sum modulo 2^128 of XXH3-128(page number, checksum) over all allocated pages: a sum, so that a
+//! changed page costs one subtraction and one addition, whatever the size of the database.
+
+use calamus_disk::ids::PageNumber;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::Page;
+
+/// The checksum that a page of this number and content must carry.
+#[must_use]
+pub fn compute(number: PageNumber, page: &Page) -> u64 {
+    // Zero is kept for free pages, which have no header.
+    xxh3_64_with_seed(&page.bytes()[8..], u64::from(number.0)).max(1)
+}
+
+/// Stores the checksum in the page's header.
+pub fn seal(number: PageNumber, page: &mut Page) {
+    let checksum = compute(number, page);
+    page.bytes_mut()[0..8].copy_from_slice(&checksum.to_le_bytes());
+}
+
+/// Whether the page carries its checksum. A free page must be all zeros.
+#[must_use]
+pub fn verify(number: PageNumber, page: &Page) -> bool {
+    match page.checksum() {
+        0 => page.is_zero(),
+        checksum => checksum == compute(number, page),
+    }
+}
