@@ -137,6 +137,7 @@ mod compat;
 pub mod damage;
 pub mod database;
 pub mod engine;
+mod fail_points;
 pub mod journal;
 pub mod replica;
 pub mod space;

@@ -58,7 +58,7 @@ pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
 pub use open::RecoveryReport;
 pub(crate) use open::{Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock};
-pub use options::{EngineOptions, Faults};
+pub use options::EngineOptions;
 pub(crate) use pin::Pins;
 pub use pin::{Pin, PinError, PinInfo};
 pub use status::EngineStatus;

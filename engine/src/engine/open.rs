@@ -11,7 +11,7 @@ use calamus_disk::{Disk, OpenMode, create_dir_durable};
 use parking_lot::Mutex;
 
 use super::log::{VOTE_SLOT_BYTES, Vote};
-use super::{Background, Bell, Core, CurrentStore, Engine, EngineOptions, Faults, MetaFile, OpenError, Pins};
+use super::{Background, Bell, Core, CurrentStore, Engine, EngineOptions, MetaFile, OpenError, Pins};
 use crate::damage::{Damage, DamagedPart, FoundBy};
 use crate::engine::recovery::decide::Entries;
 use crate::engine::recovery::replay::{for_each_frame, replay_blindly};
@@ -356,12 +356,8 @@ pub(crate) fn open_store(
     lock: Arc<dyn Send + Sync>,
 ) -> Result<OpenedStore, OpenError> {
     let home = Paths::generation(directory, meta.generation);
-    let journal_options = JournalOptions {
-        segment_bytes: meta.segment_bytes,
-        acknowledge_before_sync: options.faults.acknowledge_before_sync,
-        cut_not_durable: options.faults.cut_not_durable,
-        ..options.journal
-    };
+    let journal_options =
+        JournalOptions { segment_bytes: meta.segment_bytes, fail_points: options.fail_points, ..options.journal };
     let (journal, scan) = Journal::open(disk.clone(), &Paths::journal(&home), journal_options)?;
     if let Some(damage) = &scan.damage {
         return Err(OpenError::JournalDamaged { directory: directory.to_path_buf(), what: format!("{damage:?}") });
@@ -377,9 +373,9 @@ pub(crate) fn open_store(
         .rechecking(options.recheck_pages);
     let limits = StoreLimits { version_bytes: options.version_bytes_limit, split_policy: options.split_policy() };
     let blind = matches!(decision, Decision::FinishCheckpoint { .. })
-        && !Faults::planted(options.faults.replay_stops_before_target);
+        && !options.fail_points.is_set("recovery.stops_before_target");
     let (view, images) = if blind {
-        let replayed = replay_blindly(&data, &journal, &meta.checkpoint, &meta.target, &options.faults)?;
+        let replayed = replay_blindly(&data, &journal, &meta.checkpoint, &meta.target, &options.fail_points)?;
         (replayed.view, replayed.images)
     } else {
         let page = data.read(PageNumber(0))?;
@@ -435,12 +431,12 @@ pub(crate) fn replay_onwards(
     commit: Entries,
 ) -> Result<u64, OpenError> {
     let store = core.store();
-    let from = if Faults::planted(core.options.faults.replay_stops_before_target) {
+    let from = if core.options.fail_points.is_set("recovery.stops_before_target") {
         Entries::through(store.head.lock().view.applied.log_id.map(|log_id| log_id.index))
     } else {
         Entries::through(target.map(|log_id| log_id.index))
     };
-    let commit = if Faults::planted(core.options.faults.replay_stops_before_target) { from } else { commit };
+    let commit = if core.options.fail_points.is_set("recovery.stops_before_target") { from } else { commit };
     for_each_frame::<OpenError>(&store.journal, from.0, commit.0, |frame| {
         store.apply(frame)?;
         if store.versions.bytes() >= core.options.version_bytes_limit {

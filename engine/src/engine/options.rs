@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::fail_points::FailPoints;
 use crate::journal::JournalOptions;
 use crate::space::SpaceOptions;
 use crate::tree::btree::SplitPolicy;
@@ -58,9 +59,9 @@ pub struct EngineOptions {
     pub scrub_pass: Duration,
     /// How full the left page of a split gets, in percent. Replicas need not agree on it: only the leader splits.
     pub split_percent: u8,
-    /// Deviations for tests of the tests.
+    /// The fail points that are set.
     #[doc(hidden)]
-    pub faults: Faults,
+    pub fail_points: FailPoints,
 }
 
 impl Default for EngineOptions {
@@ -77,7 +78,7 @@ impl Default for EngineOptions {
             scrub_bytes_per_second: 16 << 20,
             scrub_pass: Duration::from_secs(24 * 3600),
             split_percent: 50,
-            faults: Faults::default(),
+            fail_points: FailPoints::default(),
         }
     }
 }
@@ -85,42 +86,5 @@ impl Default for EngineOptions {
 impl EngineOptions {
     pub(crate) fn split_policy(&self) -> SplitPolicy {
         SplitPolicy { percent: self.split_percent }
-    }
-}
-
-/// Planted faults, each of which a test must catch. All are off unless the crate is built with the feature `mutants`. They
-/// are for the tests of this workspace, and no part of what is promised.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Faults {
-    /// The journal runs callbacks before it syncs.
-    pub acknowledge_before_sync: bool,
-    /// Write pages before the target is durable in `node.meta`.
-    pub target_not_durable_first: bool,
-    /// Recovery stops before the target.
-    pub replay_stops_before_target: bool,
-    /// The checkpoint goes ahead of what is durable in the local journal.
-    pub checkpoint_ahead_of_journal: bool,
-    /// Free pages are not zeroed.
-    pub free_pages_not_zeroed: bool,
-    /// The checkpoint goes to the newest state, whoever reads an older one.
-    pub checkpoint_ignores_readers: bool,
-    /// No sync of the data file before the checkpoint counts as finished.
-    pub no_data_sync: bool,
-    /// No sync of the new generation's data file before the slot of `node.meta` is written that names it.
-    pub no_sync_before_switch: bool,
-    /// A cut is acknowledged before it is durable.
-    pub cut_not_durable: bool,
-    /// A page that a batch frees is given back in the data file before that batch is applied.
-    pub pages_freed_early: bool,
-    /// Recovery puts only those bytes of a full image in place that are not zero, over what stood there.
-    pub full_images_skip_zeros: bool,
-}
-
-impl Faults {
-    /// Whether a fault is planted; always `false` without the feature.
-    #[must_use]
-    pub(crate) fn planted(flag: bool) -> bool {
-        cfg!(feature = "mutants") && flag
     }
 }

@@ -53,7 +53,7 @@ impl Writer {
             self.patience.persist(|| disk.open(&path, OpenMode::WriteBlocks))?
         };
         self.patience.persist(|| file.write_at(&[IoSlice::new(&block.encode())], target.offset))?;
-        if !options.leaves_cuts_unsynced() {
+        if !options.fail_points.is_set("journal.truncation_not_synced") {
             file.sync_data()?;
         }
         self.segment = target.segment;

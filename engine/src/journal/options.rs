@@ -1,5 +1,7 @@
 //! What an embedding program can set of the journal.
 
+use crate::fail_points::FailPoints;
+
 /// Who does the journal's work.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
@@ -26,25 +28,8 @@ pub struct JournalOptions {
     pub cache_bytes: usize,
     /// Who does the work.
     pub mode: JournalMode,
-    /// A planted fault, for tests of the tests: callbacks run before the sync. Does nothing unless the crate is built
-    /// with the feature `mutants`.
-    #[doc(hidden)]
-    pub acknowledge_before_sync: bool,
-    /// Another: a cut is not synced. The same holds.
-    #[doc(hidden)]
-    pub cut_not_durable: bool,
-}
-
-impl JournalOptions {
-    /// Whether the fault is planted; always `false` without the feature.
-    pub(super) fn acknowledges_before_sync(&self) -> bool {
-        cfg!(feature = "mutants") && self.acknowledge_before_sync
-    }
-
-    /// The same of the other.
-    pub(super) fn leaves_cuts_unsynced(&self) -> bool {
-        cfg!(feature = "mutants") && self.cut_not_durable
-    }
+    /// The fail points that are set.
+    pub(crate) fail_points: FailPoints,
 }
 
 impl Default for JournalOptions {
@@ -54,8 +39,7 @@ impl Default for JournalOptions {
             max_group_bytes: 8 << 20,
             cache_bytes: 32 << 20,
             mode: JournalMode::Threaded,
-            acknowledge_before_sync: false,
-            cut_not_durable: false,
+            fail_points: FailPoints::default(),
         }
     }
 }

@@ -94,7 +94,7 @@ fn step(shared: &Shared, writer: &mut Writer) -> bool {
     match perform(shared, writer, work) {
         Ok(()) => {
             dones.hear(Ok(()));
-            if shared.options.acknowledges_before_sync()
+            if shared.options.fail_points.is_set("journal.acknowledge_before_sync")
                 && let Err(error) = writer.file.sync_data()
             {
                 shared.poison(&error, Dones::default());

@@ -111,7 +111,7 @@ impl Writer {
                 self.write_blocks(begin - before.len() as u64, &before, parts, end)?
             }
         };
-        if !shared.options.acknowledges_before_sync() {
+        if !shared.options.fail_points.is_set("journal.acknowledge_before_sync") {
             self.file.sync_data()?;
         }
         let last = frames.last().expect("a group has frames");

@@ -2,3 +2,6 @@
 
 pub mod feed;
 pub mod seed;
+
+#[doc(hidden)]
+pub use crate::fail_points::FailPoints;

@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::engine::Faults;
 use calamus_engine::env::sim::SECTOR_BYTES;
 use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
+use calamus_engine::replica::FailPoints;
 use calamus_engine::{Engine, EngineOptions};
 use calamus_tests::boundary_disk::BoundaryDisk;
 use calamus_tests::engine_driver::node::Node;
@@ -76,9 +76,9 @@ pub struct Watched {
 }
 
 /// Small segments, so that a short life recycles them; memory for few frames, so that the disk is read.
-pub fn options(faults: Faults) -> EngineOptions {
+pub fn options(fail_points: FailPoints) -> EngineOptions {
     let mut options = small_options();
-    options.faults = faults;
+    options.fail_points = fail_points;
     options.journal.segment_bytes = 64 << 10;
     options.journal.cache_bytes = 16 << 10;
     options
@@ -86,15 +86,15 @@ pub fn options(faults: Faults) -> EngineOptions {
 
 impl Watched {
     /// An empty disk.
-    pub fn new(faults: Faults, looks: Looks) -> Arc<Self> {
-        Self::of(SimDisk::with_unit(11, looks.unit_bytes), Promise::unborn(), faults, looks)
+    pub fn new(fail_points: FailPoints, looks: Looks) -> Arc<Self> {
+        Self::of(SimDisk::with_unit(11, looks.unit_bytes), Promise::unborn(), fail_points, looks)
     }
 
     /// A disk with something on it.
-    pub fn of(sim: SimDisk, promise: Promise, faults: Faults, looks: Looks) -> Arc<Self> {
+    pub fn of(sim: SimDisk, promise: Promise, fail_points: FailPoints, looks: Looks) -> Arc<Self> {
         let promise = Arc::new(Mutex::new(promise));
         let steps = Mutex::new((Steps::default(), "start"));
-        Arc::new(Self { sim, promise, options: options(faults), looks, findings: Mutex::default(), steps })
+        Arc::new(Self { sim, promise, options: options(fail_points), looks, findings: Mutex::default(), steps })
     }
 
     /// The door that lets the power go before every operation.
@@ -239,9 +239,9 @@ pub fn caught(work: impl FnOnce() -> Result<(), Stop>) -> Result<(), String> {
 pub type Workload = fn(&mut Pair, &mut Sizes) -> Result<(), Stop>;
 
 /// Runs a workload with the power going, or the process ending, at every operation of one node, from its creation on.
-pub fn enumerate(workload: Workload, node: usize, faults: Faults, looks: Looks) -> Findings {
+pub fn enumerate(workload: Workload, node: usize, fail_points: FailPoints, looks: Looks) -> Findings {
     let mut sizes = Sizes::new(looks.seed);
-    let watched = Watched::new(faults, looks);
+    let watched = Watched::new(fail_points, looks);
     let done = caught(|| {
         let in_question = Node::create(
             watched.sim.clone(),
@@ -252,7 +252,7 @@ pub fn enumerate(workload: Workload, node: usize, faults: Faults, looks: Looks) 
         )?;
         let sim = SimDisk::new(12);
         let promise = Arc::new(Mutex::new(Promise::unborn()));
-        let other = Node::create(sim.clone(), Arc::new(sim), 2 - node as u64, options(Faults::default()), promise)?;
+        let other = Node::create(sim.clone(), Arc::new(sim), 2 - node as u64, options(FailPoints::default()), promise)?;
         let nodes = if node == 0 { [in_question, other] } else { [other, in_question] };
         workload(&mut Pair::new(nodes), &mut sizes)
     });

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use calamus_engine::engine::Faults;
 use calamus_engine::env::sim::{LARGE_SECTOR_BYTES, SECTOR_BYTES};
+use calamus_engine::replica::FailPoints;
 use parking_lot::Mutex;
 
 use super::enumerate::{Findings, Looks, Search, enumerate};
@@ -25,9 +25,9 @@ struct Job {
 
 fn jobs() -> Vec<Job> {
     let lives: [(&'static str, Run); 4] = [
-        ("leader", |looks| enumerate(workloads::leader, 0, Faults::default(), looks)),
-        ("follower", |looks| enumerate(workloads::follower, 1, Faults::default(), looks)),
-        ("seeded node", |looks| enumerate(workloads::seeded, 1, Faults::default(), looks)),
+        ("leader", |looks| enumerate(workloads::leader, 0, FailPoints::default(), looks)),
+        ("follower", |looks| enumerate(workloads::follower, 1, FailPoints::default(), looks)),
+        ("seeded node", |looks| enumerate(workloads::seeded, 1, FailPoints::default(), looks)),
         ("recovery", recovery::enumerate_recovery),
     ];
     let units = [SECTOR_BYTES, LARGE_SECTOR_BYTES];

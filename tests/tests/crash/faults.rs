@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use calamus_engine::Vote;
-use calamus_engine::engine::Faults;
 use calamus_engine::env::sim::{Call, LARGE_SECTOR_BYTES, SECTOR_BYTES};
 use calamus_engine::env::{CrashChoice, Disk, Fault, SimDisk, Trouble};
 use calamus_engine::ids::{RaftId, Term};
 use calamus_engine::journal::frame::FrameKind;
+use calamus_engine::replica::FailPoints;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::promise::Promise;
@@ -31,13 +31,13 @@ fn live(workload: Workload, node: usize, sim: SimDisk) -> Life {
     let promise = Arc::new(Mutex::new(Promise::unborn()));
     let mut life = Life { sim: sim.clone(), promise: promise.clone(), pair: None, node, ended: Ok(()) };
     let door: Arc<dyn Disk> = Arc::new(sim.clone());
-    let failing = match Node::create(sim, door, node as u64 + 1, options(Faults::default()), promise) {
+    let failing = match Node::create(sim, door, node as u64 + 1, options(FailPoints::default()), promise) {
         Ok(failing) => failing,
         Err(stop) => return Life { ended: Err(stop), ..life },
     };
     let plain = SimDisk::new(12);
     let idle = Arc::new(Mutex::new(Promise::unborn()));
-    let other = Node::create(plain.clone(), Arc::new(plain), 2 - node as u64, options(Faults::default()), idle);
+    let other = Node::create(plain.clone(), Arc::new(plain), 2 - node as u64, options(FailPoints::default()), idle);
     let other = other.expect("its disk does not fail");
     let pair = life.pair.insert(Pair::new(if node == 0 { [failing, other] } else { [other, failing] }));
     life.ended = workload(pair, &mut Sizes::new(0));
@@ -110,7 +110,7 @@ fn fails(workload: Workload, node: usize, fault: Fault, part: &str, unit_bytes: 
         let promise = life.promise.lock().clone();
         for (what, image) in life.left(turn) {
             let promise = promise.clone();
-            let goes_on = caught(|| recover(image, promise, options(Faults::default()))?.go_on(turn % 2 == 0));
+            let goes_on = caught(|| recover(image, promise, options(FailPoints::default()))?.go_on(turn % 2 == 0));
             goes_on.unwrap_or_else(|error| panic!("{place}; then {what}: {error}"));
         }
     }
@@ -147,7 +147,7 @@ fn a_read_that_fails_is_an_error_and_nothing_else() {
     for turn in 0.. {
         let disk = sim.kill();
         disk.plan(Trouble::new(Fault::FailRead).after(turn * 3));
-        let again = caught(|| recover(disk.clone(), promise.clone(), options(Faults::default())).map(drop));
+        let again = caught(|| recover(disk.clone(), promise.clone(), options(FailPoints::default())).map(drop));
         if disk.faults_happened() == 0 {
             again.expect("nothing failed");
             break;
@@ -156,7 +156,7 @@ fn a_read_that_fails_is_an_error_and_nothing_else() {
         if let Err(what) = again {
             assert!(what.contains("read of /db") && what.contains("injected"), "the read is named: {what}");
         }
-        let sound = recover(disk.crash(CrashChoice::LoseAll), promise.clone(), options(Faults::default()));
+        let sound = recover(disk.crash(CrashChoice::LoseAll), promise.clone(), options(FailPoints::default()));
         sound.unwrap_or_else(|stop| panic!("after a failed read, number {}: {stop}", turn * 3));
     }
     assert!(failed > 10, "only {failed} reads failed");
@@ -205,7 +205,7 @@ fn a_checkpoint_that_hangs_holds_up_no_commit_and_no_reader() {
     let promise = node.promise.lock().clone();
     drop(stall);
     checkpoint.join().expect("no panic").expect("it goes on");
-    recover(image, promise, options(Faults::default()))
+    recover(image, promise, options(FailPoints::default()))
         .and_then(|mut node| node.go_on(true))
         .expect("opens, and goes on");
 }

@@ -1,13 +1,13 @@
 //! Every operation of whole lives, with a kill at each. (Power cuts: `every_image.rs`.)
 
-use calamus_engine::engine::Faults;
+use calamus_engine::replica::FailPoints;
 
 use super::enumerate::{Looks, Search, Workload, enumerate};
 use super::workloads;
 
 fn survives(name: &str, workload: Workload, node: usize) {
     let started = std::time::Instant::now();
-    let found = enumerate(workload, node, Faults::default(), Looks::new(Search::Kills));
+    let found = enumerate(workload, node, FailPoints::default(), Looks::new(Search::Kills));
     println!(
         "crash: {name}: kills: {} operations, {} disks recovered from, in {:.1?}",
         found.boundaries,

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use calamus_engine::engine::Faults;
 use calamus_engine::env::{CrashChoice, SimDisk};
 use calamus_engine::journal::JournalMode;
+use calamus_engine::replica::FailPoints;
 use calamus_tests::boundary_disk::BoundaryDisk;
 use calamus_tests::engine_driver::changes::put;
 use calamus_tests::engine_driver::node::Node;
@@ -18,10 +18,10 @@ use super::enumerate::{Looks, Search, Workload, caught, enumerate, options};
 use super::workloads;
 
 /// With the bounds of CI's share, as `every_image.rs` has them without a number.
-fn is_found(name: &str, workload: Workload, node: usize, faults: Faults) {
+fn is_found(name: &str, workload: Workload, node: usize, fail_points: FailPoints) {
     let looks = Looks::new(Search::PowerCuts);
     let tally = looks.tally.clone();
-    let found = enumerate(workload, node, faults, looks);
+    let found = enumerate(workload, node, fail_points, looks);
     let what = found.failure.unwrap_or_else(|| {
         panic!("{name} was planted, and {} disks show nothing; is the feature `mutants` on?", found.images)
     });
@@ -31,12 +31,7 @@ fn is_found(name: &str, workload: Workload, node: usize, faults: Faults) {
 
 #[test]
 fn acknowledging_before_the_sync_is_found() {
-    is_found(
-        "acknowledge before fdatasync",
-        workloads::leader,
-        0,
-        Faults { acknowledge_before_sync: true, ..Faults::default() },
-    );
+    is_found("acknowledge before fdatasync", workloads::leader, 0, FailPoints::new("journal.acknowledge_before_sync"));
 }
 
 #[test]
@@ -45,63 +40,43 @@ fn a_target_that_is_not_durable_first_is_found() {
         "target written after the first page",
         workloads::leader,
         0,
-        Faults { target_not_durable_first: true, ..Faults::default() },
+        FailPoints::new("checkpoint.pages_before_target"),
     );
 }
 
 #[test]
 fn a_replay_that_stops_before_the_target_is_found() {
-    is_found(
-        "replay stops before the target",
-        workloads::leader,
-        0,
-        Faults { replay_stops_before_target: true, ..Faults::default() },
-    );
+    is_found("replay stops before the target", workloads::leader, 0, FailPoints::new("recovery.stops_before_target"));
 }
 
 #[test]
 fn free_pages_that_are_not_zeroed_are_found() {
-    is_found(
-        "free pages not zeroed",
-        workloads::leader,
-        0,
-        Faults { free_pages_not_zeroed: true, ..Faults::default() },
-    );
+    is_found("free pages not zeroed", workloads::leader, 0, FailPoints::new("checkpoint.free_pages_not_zeroed"));
 }
 
 #[test]
 fn a_data_file_that_is_not_synced_is_found() {
-    is_found("no data sync", workloads::leader, 0, Faults { no_data_sync: true, ..Faults::default() });
+    is_found("no data sync", workloads::leader, 0, FailPoints::new("checkpoint.no_data_sync"));
 }
 
 #[test]
 fn a_generation_that_is_not_synced_before_the_switch_is_found() {
-    is_found(
-        "no sync before the slot switch",
-        workloads::seeded,
-        1,
-        Faults { no_sync_before_switch: true, ..Faults::default() },
-    );
+    is_found("no sync before the slot switch", workloads::seeded, 1, FailPoints::new("seed.no_sync_before_switch"));
 }
 
 #[test]
 fn a_cut_that_is_not_durable_is_found() {
-    is_found("cut not durable", workloads::follower, 1, Faults { cut_not_durable: true, ..Faults::default() });
+    is_found("cut not durable", workloads::follower, 1, FailPoints::new("journal.truncation_not_synced"));
 }
 
 #[test]
 fn a_page_that_is_freed_too_early_is_found() {
-    is_found("page freed too early", workloads::leader, 0, Faults { pages_freed_early: true, ..Faults::default() });
+    is_found("page freed too early", workloads::leader, 0, FailPoints::new("checkpoint.pages_freed_early"));
 }
 
 #[test]
 fn a_full_image_that_skips_zeros_is_found() {
-    is_found(
-        "full image skips zeros",
-        workloads::leader,
-        0,
-        Faults { full_images_skip_zeros: true, ..Faults::default() },
-    );
+    is_found("full image skips zeros", workloads::leader, 0, FailPoints::new("recovery.full_images_skip_zeros"));
 }
 
 fn stage(node: &mut Node, number: u32) -> Result<(), Stop> {
@@ -119,10 +94,10 @@ fn stage(node: &mut Node, number: u32) -> Result<(), Stop> {
 
 /// A quorum of others commits an entry while this node's own sync of it hangs; then a checkpoint is due; then the power
 /// goes, and what hangs is lost.
-fn checkpoint_while_a_sync_hangs(faults: Faults) -> Result<(), Stop> {
+fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Stop> {
     let (sim, gate) = (SimDisk::new(5), Arc::new(Gate::default()));
     let door = Arc::new(BoundaryDisk::new(Arc::new(sim.clone()), gate.at_journal_syncs()));
-    let mut threaded = options(faults);
+    let mut threaded = options(fail_points);
     threaded.journal.mode = JournalMode::Threaded;
     let promise = Arc::new(Mutex::new(Promise::unborn()));
     let mut node = Node::create(sim.clone(), door, 1, threaded, promise.clone())?;
@@ -155,15 +130,16 @@ fn checkpoint_while_a_sync_hangs(faults: Faults) -> Result<(), Stop> {
     checkpoint.join().expect("no panic").map_err(disk("checkpoint"))?;
     node.close();
 
-    let mut after = Node::closed(image.clone(), Arc::new(image), options(faults), Arc::new(Mutex::new(promised)));
+    let mut after = Node::closed(image.clone(), Arc::new(image), options(fail_points), Arc::new(Mutex::new(promised)));
     after.open()?;
     after.go_on(true)
 }
 
 #[test]
 fn a_checkpoint_ahead_of_the_local_journal_is_found() {
-    checkpoint_while_a_sync_hangs(Faults::default()).expect("a checkpoint waits for the journal");
-    let faults = Faults { checkpoint_ahead_of_journal: true, ..Faults::default() };
-    let what = caught(|| checkpoint_while_a_sync_hangs(faults)).expect_err("the data file is ahead of the journal");
+    checkpoint_while_a_sync_hangs(FailPoints::default()).expect("a checkpoint waits for the journal");
+    let fail_points = FailPoints::new("checkpoint.ahead_of_journal");
+    let what =
+        caught(|| checkpoint_while_a_sync_hangs(fail_points)).expect_err("the data file is ahead of the journal");
     println!("mutant: checkpoint ahead of the local journal: found: {what:.300}");
 }

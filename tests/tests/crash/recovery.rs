@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::engine::Faults;
 use calamus_engine::env::{CrashChoice, SimDisk};
+use calamus_engine::replica::FailPoints;
 use calamus_tests::boundary_disk::BoundaryDisk;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
@@ -28,10 +28,10 @@ fn torn_disks(looks: &Looks) -> Vec<(SimDisk, Promise)> {
         }
     };
     let door = Arc::new(BoundaryDisk::new(Arc::new(sim.clone()), Arc::new(hook)));
-    let node = Node::create(sim, door, 1, options(Faults::default()), promise).expect("a new database");
+    let node = Node::create(sim, door, 1, options(FailPoints::default()), promise).expect("a new database");
     let plain = SimDisk::new(4);
     let idle = Arc::new(Mutex::new(Promise::unborn()));
-    let other = Node::create(plain.clone(), Arc::new(plain), 2, options(Faults::default()), idle).expect("another");
+    let other = Node::create(plain.clone(), Arc::new(plain), 2, options(FailPoints::default()), idle).expect("another");
     workloads::leader(&mut Pair::new([node, other]), &mut Sizes::new(looks.seed)).expect("the power stays on");
     let torn = std::mem::take(&mut *torn.lock());
     assert!(torn.len() >= 2, "only {} torn disks", torn.len());
@@ -43,7 +43,7 @@ pub fn enumerate_recovery(looks: Looks) -> Findings {
     let mut all = Findings::default();
     for (number, (sim, promise)) in (1..).zip(torn_disks(&looks)) {
         let looks = Looks { seed: looks.seed ^ number << 48, ..looks.clone() };
-        let watched = Watched::of(sim, promise, Faults::default(), looks);
+        let watched = Watched::of(sim, promise, FailPoints::default(), looks);
         let done = caught(|| {
             let (sim, promise) = (watched.sim.clone(), watched.promise.clone());
             let mut node = Node::closed(sim, watched.door(), watched.options, promise);

@@ -5,8 +5,8 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::engine::Faults;
 use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
+use calamus_engine::replica::FailPoints;
 use calamus_engine::{Engine, EngineOptions};
 use calamus_tests::boundary_disk::BoundaryDisk;
 use calamus_tests::engine_driver::changes::{Sizes, transactions};
@@ -22,7 +22,7 @@ const DATA: &str = "/db/g1/data";
 const SECTOR_BYTES: usize = 512;
 
 fn small() -> EngineOptions {
-    let mut small = super::enumerate::options(Faults::default());
+    let mut small = super::enumerate::options(FailPoints::default());
     small.journal.segment_bytes = 1 << 20;
     small
 }

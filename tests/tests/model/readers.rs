@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use calamus_engine::btree::Value;
-use calamus_engine::engine::Faults;
 use calamus_engine::env::RealDisk;
+use calamus_engine::replica::FailPoints;
 use calamus_engine::{Database, EngineOptions, ReadTxn};
 
 const TREE: &str = "steady";
@@ -17,10 +17,10 @@ const PASSING: &str = "passing";
 const KEYS: u32 = 2_000;
 const ROUNDS: u32 = 120;
 
-fn open(dir: &Path, faults: Faults) -> Result<Database> {
+fn open(dir: &Path, fail_points: FailPoints) -> Result<Database> {
     let mut options = EngineOptions::default();
     options.background = false;
-    options.faults = faults;
+    options.fail_points = fail_points;
     Ok(Database::open_with(Arc::new(RealDisk::new()), dir, options)?)
 }
 
@@ -91,7 +91,7 @@ fn read_until(database: &Database, ended: &AtomicBool) -> Result<u32> {
 #[test]
 fn what_readers_hold_never_changes() -> Result<()> {
     let home = tempfile::tempdir()?;
-    let database = open(home.path(), Faults::default())?;
+    let database = open(home.path(), FailPoints::default())?;
     write_round(&database, 1)?;
     database.engine().checkpoint()?;
     let ended = AtomicBool::new(false);
@@ -118,9 +118,9 @@ fn what_readers_hold_never_changes() -> Result<()> {
 }
 
 /// A reader holds values in the map; what it holds is written over, and a checkpoint follows. Whether they stayed.
-fn values_stay(faults: Faults) -> Result<bool> {
+fn values_stay(fail_points: FailPoints) -> Result<bool> {
     let home = tempfile::tempdir()?;
-    let database = open(home.path(), faults)?;
+    let database = open(home.path(), fail_points)?;
     write_round(&database, 1)?;
     database.engine().checkpoint()?;
     let snapshot = database.read();
@@ -132,7 +132,7 @@ fn values_stay(faults: Faults) -> Result<bool> {
 
 #[test]
 fn a_checkpoint_that_ignores_readers_is_found() -> Result<()> {
-    ensure!(values_stay(Faults::default())?);
-    ensure!(!values_stay(Faults { checkpoint_ignores_readers: true, ..Faults::default() })?, "nothing changed");
+    ensure!(values_stay(FailPoints::default())?);
+    ensure!(!values_stay(FailPoints::new("checkpoint.ignores_readers"))?, "nothing changed");
     Ok(())
 }

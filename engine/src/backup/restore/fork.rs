@@ -72,7 +72,7 @@ pub(super) fn fork(place: &Place, built: &Built, new: &New<'_>) -> Result<Forked
     let store = Arc::new(opened.store);
     let applied = commit_fork(&store, place, built, new)?;
     let view = store.readers.newest();
-    write_pages(&store, applied.txn_id, view.superblock.page_count, &new.options.faults, &|_| Ok(()))?;
+    write_pages(&store, applied.txn_id, view.superblock.page_count, &new.options.fail_points, &|_| Ok(()))?;
     store.journal.close();
     meta.checkpoint = applied.clone();
     meta.target = applied;

@@ -234,7 +234,7 @@ fn rebuild(
     let mut replay = BlindReplay::new(&data);
     for_each_behind(&place.disk, &place.directory, meta, |frame| {
         let Some(record) = track.take(frame).map_err(differs)? else { return Ok(()) };
-        let put = replay.put(&record, frame.payload().bytes(), &options.faults);
+        let put = replay.put(&record, frame.payload().bytes(), &options.fail_points);
         put.map_err(|error| match error {
             PutError::Storage(error) => error.into(),
             PutError::Record(error) => bad(&place.directory, frame, error),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 
+use crate::engine::Core;
 use crate::engine::checkpoint::{Bounds, Pacer, Progress, Seen};
-use crate::engine::{Core, Faults};
 use crate::store::Store;
 
 /// The checkpoint looks around after so many pages, 512 KiB, so that a journal sync beside it does not wait long.
@@ -65,7 +65,7 @@ impl<'a> Pieces<'a> {
     pub(crate) fn wrote(&self, progress: Progress) -> Result<(), StorageError> {
         let pages_per_sync = if self.pacer.is_some() { PAGES_PER_SPREAD_SYNC } else { PAGES_PER_SYNC };
         if progress.written - self.synced.get() >= pages_per_sync
-            && !Faults::planted(self.core.options.faults.no_data_sync)
+            && !self.core.options.fail_points.is_set("checkpoint.no_data_sync")
         {
             self.store.data.sync()?;
             self.synced.set(progress.written);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use crate::engine::Faults;
+use crate::fail_points::FailPoints;
 use crate::store::Store;
 use crate::store::versions::Image;
 use crate::tree::page::Page;
@@ -35,7 +35,7 @@ pub(crate) fn write_pages(
     store: &Store,
     snapshot: TxnId,
     page_count: u32,
-    faults: &Faults,
+    fail_points: &FailPoints,
     pause: Pause<'_>,
 ) -> Result<Vec<(PageNumber, u64)>, StorageError> {
     let images = store.versions.collect_at(snapshot);
@@ -62,7 +62,7 @@ pub(crate) fn write_pages(
                 free = match free {
                     Some((first, count)) if first.0 + count == number.0 => Some((first, count + 1)),
                     other => {
-                        zero(store, other, faults, &wrote)?;
+                        zero(store, other, fail_points, &wrote)?;
                         Some((*number, 1))
                     }
                 };
@@ -70,8 +70,8 @@ pub(crate) fn write_pages(
         }
     }
     store.data.write_run(run_start, &run, &wrote)?;
-    zero(store, free, faults, &wrote)?;
-    if Faults::planted(faults.pages_freed_early) {
+    zero(store, free, fail_points, &wrote)?;
+    if fail_points.is_set("checkpoint.pages_freed_early") {
         for (number, image) in store.versions.collect_at(TxnId(u64::MAX)) {
             if matches!(image, Image::Free) && number.0 < page_count {
                 store.data.zero_run(number, 1)?;
@@ -79,7 +79,7 @@ pub(crate) fn write_pages(
         }
     }
     store.data.set_page_count(page_count)?;
-    if !Faults::planted(faults.no_data_sync) {
+    if !fail_points.is_set("checkpoint.no_data_sync") {
         store.data.sync()?;
     }
     // What lies beyond the end is as free as what is zeroed.
@@ -90,11 +90,11 @@ pub(crate) fn write_pages(
 fn zero(
     store: &Store,
     run: Option<(PageNumber, u32)>,
-    faults: &Faults,
+    fail_points: &FailPoints,
     wrote: &dyn Fn(usize) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     match run {
-        Some(_) if Faults::planted(faults.free_pages_not_zeroed) => Ok(()),
+        Some(_) if fail_points.is_set("checkpoint.free_pages_not_zeroed") => Ok(()),
         Some((first, count)) => {
             let end = first.0 + count;
             (first.0..end).step_by(PAGES_PER_ZEROING as usize).try_for_each(|part| {

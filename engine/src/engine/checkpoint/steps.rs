@@ -8,7 +8,7 @@ use calamus_disk::ids::{LogId, LogIndex};
 
 use super::pieces::{Pieces, Speed};
 use crate::engine::checkpoint::write_pages;
-use crate::engine::{Core, Engine, Faults};
+use crate::engine::{Core, Engine};
 use crate::space::SpaceLevel;
 use crate::space::patience::Shortage;
 use crate::store::{AppliedState, Counters, Store};
@@ -140,7 +140,7 @@ impl Core {
     fn checkpoint_store(&self, store: &Store, speed: Speed) -> Result<CheckpointReport, Unfinished> {
         let started = Instant::now();
         let checkpointed = self.meta.lock().value.checkpoint.log_id;
-        let registration = if Faults::planted(self.options.faults.checkpoint_ignores_readers) {
+        let registration = if self.options.fail_points.is_set("checkpoint.ignores_readers") {
             Some(store.readers.open())
         } else {
             store.readers.open_for_checkpoint()
@@ -154,18 +154,19 @@ impl Core {
         if target.log_id <= checkpointed {
             return Ok(CheckpointReport { at: checkpointed, ..CheckpointReport::default() });
         }
-        if !Faults::planted(self.options.faults.checkpoint_ahead_of_journal) {
+        if !self.options.fail_points.is_set("checkpoint.ahead_of_journal") {
             wait_until_durable(store, target)?;
         }
-        let early = Faults::planted(self.options.faults.target_not_durable_first);
+        let early = self.options.fail_points.is_set("checkpoint.pages_before_target");
         if !early {
             self.set_target(target).map_err(Unfinished::of_write)?;
         }
         let pieces = Pieces::begin(self, store, speed);
         self.checkpointing.store(true, Ordering::Relaxed);
-        let pages = write_pages(store, target.txn_id, view.superblock.page_count, &self.options.faults, &|progress| {
-            pieces.wrote(progress)
-        });
+        let pages =
+            write_pages(store, target.txn_id, view.superblock.page_count, &self.options.fail_points, &|progress| {
+                pieces.wrote(progress)
+            });
         self.checkpointing.store(false, Ordering::Relaxed);
         let pages = pages.map_err(Unfinished::of_write)?;
         if early {

@@ -10,8 +10,9 @@ use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 use super::in_place::put_in_place;
 use super::replay::{for_each_frame, replay_blindly};
 use crate::care::OfflineState;
+use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
-use crate::engine::{Engine, Faults};
+use crate::fail_points::FailPoints;
 use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::store::record::{RECORD_HEADER_BYTES, Record};
 use crate::store::versions::Image;
@@ -89,7 +90,7 @@ fn blind_replay_stops_at_a_record_that_frees_what_never_was() {
     let bad = append_a_bad_one(&engine, &record);
     let store = engine.core.store();
     let target = AppliedState { log_id: Some(bad), ..checkpoint.clone() };
-    let replayed = replay_blindly(&store.data, &store.journal, &checkpoint, &target, &Faults::default());
+    let replayed = replay_blindly(&store.data, &store.journal, &checkpoint, &target, &FailPoints::default());
     assert_names(&replayed.err().expect("refused").to_string(), &bad.to_string());
 }
 

@@ -7,7 +7,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, Timeline};
 
 use super::in_place::{PutError, put_in_place};
-use crate::engine::Faults;
+use crate::fail_points::FailPoints;
 use crate::journal::Journal;
 use crate::journal::frame::{Frame, FrameKind};
 use crate::store::record::{Record, RecordError};
@@ -99,9 +99,9 @@ impl<'d> BlindReplay<'d> {
     }
 
     /// Puts the pages of a record, whose bytes are these, in place.
-    pub(crate) fn put(&mut self, record: &Record, bytes: &[u8], faults: &Faults) -> Result<(), PutError> {
+    pub(crate) fn put(&mut self, record: &Record, bytes: &[u8], fail_points: &FailPoints) -> Result<(), PutError> {
         put_in_place(self.data, &mut self.images, record, bytes)?;
-        if Faults::planted(faults.full_images_skip_zeros) {
+        if fail_points.is_set("recovery.full_images_skip_zeros") {
             let_stale_bytes_show(self.data, &mut self.images, record)?;
         }
         if self.images.len() > MAX_IMAGES {
@@ -123,7 +123,7 @@ pub(crate) fn replay_blindly(
     journal: &Journal,
     checkpoint: &AppliedState,
     target: &AppliedState,
-    faults: &Faults,
+    fail_points: &FailPoints,
 ) -> Result<Replayed, StorageError> {
     let position = |state: &AppliedState| state.log_id.map_or(0, |log_id| log_id.index.0 + 1);
     let mut replay = BlindReplay::new(data);
@@ -133,7 +133,7 @@ pub(crate) fn replay_blindly(
         let bad =
             |error: RecordError| StorageError::corrupted(data.path(), 0, format!("frame {}: {error}", frame.log_id()));
         match advance(&mut state, timeline, frame).map_err(bad)? {
-            Some(record) => replay.put(&record, frame.payload().bytes(), faults).map_err(|error| match error {
+            Some(record) => replay.put(&record, frame.payload().bytes(), fail_points).map_err(|error| match error {
                 PutError::Storage(error) => error,
                 PutError::Record(error) => bad(error),
             }),

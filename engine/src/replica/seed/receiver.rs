@@ -13,7 +13,7 @@ use calamus_disk::{Disk, OpenMode};
 
 use super::{SeedChunk, SeedError, SeedManifest, SeedResume};
 use crate::engine::recovery::replay::{advance, for_each_frame, timeline_of};
-use crate::engine::{Core, Engine, Faults, Paths, open_store};
+use crate::engine::{Core, Engine, Paths, open_store};
 use crate::journal::frame::Frame;
 use crate::journal::{Journal, JournalOptions, LogStart};
 use crate::store::meta::NodeMeta;
@@ -160,7 +160,7 @@ impl SeedReceiver {
                 }
                 building.pages.end()?;
                 let AtOnce(data) = building.pages.sink();
-                if !Faults::planted(self.core.options.faults.no_sync_before_switch) {
+                if !self.core.options.fail_points.is_set("seed.no_sync_before_switch") {
                     data.sync_data()?;
                 }
                 building.pages = NewPages::complete(AtOnce(data.clone()), building.page_count);
