@@ -5,7 +5,7 @@ pub use calamus_disk::{self as env, error, ids};
 pub use crate::care::{self as offline, verify};
 pub use crate::engine::{recovery, scrub};
 pub use crate::replica::{feed, seed};
-pub use crate::store::{slots, versions};
+pub use crate::store::{damage, slots, versions};
 pub use crate::tree::{alloc, btree, page};
 
 #[doc(hidden)]

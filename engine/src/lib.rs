@@ -134,10 +134,8 @@
 pub mod backup;
 pub mod care;
 mod compat;
-pub mod damage;
 pub mod database;
 pub mod engine;
-mod fail_points;
 pub mod journal;
 pub mod replica;
 pub mod space;
@@ -170,8 +168,6 @@ pub use care::{
     DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport, Salvaged, check_directory, salvage,
 };
 #[doc(inline)]
-pub use damage::{Damage, DamageCounts, DamagedPart, FoundBy};
-#[doc(inline)]
 pub use database::{Committed, Database, Durability, WriteError, WriteTxn};
 #[doc(inline)]
 pub use engine::recovery::Damage as DirectoryDamage;
@@ -186,6 +182,8 @@ pub use engine::{
 pub use journal::frame::{CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload};
 #[doc(inline)]
 pub use journal::{Done, JournalMode, JournalOptions};
+#[doc(inline)]
+pub use store::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 #[doc(inline)]
 pub use store::meta::NodeIdentity;
 #[doc(inline)]

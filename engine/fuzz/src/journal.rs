@@ -17,7 +17,7 @@ use calamus_engine::ids::{JournalPosition, LogId, LogIndex, Term};
 use calamus_engine::journal::frame::{Frame, FrameHeader, FrameKind, Payload};
 use calamus_engine::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
 use calamus_engine::journal::segment::SegmentHeader;
-use calamus_engine::journal::{CHAIN_START, Journal, LogStart, frames};
+use calamus_engine::journal::{CHAIN_START, Journal, LogEnd, frames};
 use calamus_engine::offline::check_directory;
 
 use crate::sound::{DIRECTORY, SEGMENT_BYTES, Sound, door, journal_path, options, read_file, write_file};
@@ -234,7 +234,7 @@ impl Changed {
         header.epoch = header.epoch.wrapping_add_signed(forged.epoch.into());
         if let Some((term, index, frame)) = forged.start {
             let frame = &self.sound.frames[usize::from(frame) % self.sound.frames.len()];
-            header.start = LogStart { previous: Some(moved(frame.log_id(), term, index)), chain: frame.chain() };
+            header.start = LogEnd { previous: Some(moved(frame.log_id(), term, index)), chain: frame.chain() };
         }
         self.put(segment, 0, &header.encode()[..]);
     }

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 
 use super::log::{VOTE_SLOT_BYTES, Vote};
 use super::{Background, Bell, Core, CurrentStore, Engine, EngineOptions, MetaFile, OpenError, Pins};
-use crate::damage::{Damage, DamagedPart, FoundBy};
 use crate::engine::recovery::decide::Entries;
 use crate::engine::recovery::replay::{for_each_frame, replay_blindly};
 use crate::engine::recovery::{Decision, Observed, decide};
 use crate::engine::scrub::{Scrub, ScrubThread};
 use crate::journal::frame::CHAIN_START;
-use crate::journal::{Journal, JournalOptions, LogStart, Scan};
+use crate::journal::{Journal, JournalOptions, LogEnd, Scan};
 use crate::space::Reserve;
+use crate::store::damage::{Damage, DamagedPart, FoundBy};
 use crate::store::meta::NodeMeta;
 use crate::store::meta::{NodeIdentity, SLOT_BYTES};
 use crate::store::slots::{Look, SlotDamage, SlotFile};
@@ -156,7 +156,7 @@ impl Engine {
         disk.create_dir_all(&home)?;
         let (pages, state) = first_pages(database_id).map_err(read_error)?;
         DataFile::create(&*disk, &Paths::data(&home), &pages)?;
-        let start = LogStart { previous: None, chain: CHAIN_START };
+        let start = LogEnd { previous: None, chain: CHAIN_START };
         Journal::create(disk.clone(), &Paths::journal(&home), start, options.journal)?.close();
         disk.sync_dir(&home)?;
         SlotFile::create(&*disk, &vote, VOTE_SLOT_BYTES, &[])?;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::fail_points::FailPoints;
+use calamus_disk::FailPoints;
+
 use crate::journal::JournalOptions;
 use crate::space::SpaceOptions;
 use crate::tree::btree::SplitPolicy;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use calamus_disk::ids::{Generation, LogId, LogIndex};
 
 use super::Engine;
-use crate::damage::DamageCounts;
 use crate::engine::scrub::ScrubStatus;
 use crate::space::Space;
 use crate::space::patience::Shortage;
 use crate::store::Store;
+use crate::store::damage::DamageCounts;
 use crate::store::versions::ReaderInfo;
 
 /// Counters and gauges; sizes in bytes, counters since the engine was opened.

@@ -13,7 +13,7 @@ use super::format::{SEGMENT_HEADER_BYTES, segment_path};
 use super::frame::{FRAME_HEADER_BYTES, Frame, FrameKind, Payload};
 use super::group::{GroupBlock, GroupKind};
 use super::journal_test::{EMPTY, done, end_of, frames_after, small};
-use super::{Journal, JournalMode, LogStart, Scan, inspect};
+use super::{Journal, JournalMode, LogEnd, Scan, inspect};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
@@ -218,7 +218,7 @@ fn a_read_notices_what_rotted_meanwhile() {
     assert!(matches!(error, StorageError::DamagedFrame { log_id, .. } if log_id.index == LogIndex(3)), "{error}");
 }
 
-fn record(start: LogStart, payload: Vec<u8>) -> Frame {
+fn record(start: LogEnd, payload: Vec<u8>) -> Frame {
     let id = LogId { term: Term(1), index: start.next_index() };
     Frame::encode(FrameKind::Record, id, None, start.chain, Payload::new(Bytes::from(payload)))
 }

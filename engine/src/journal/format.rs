@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 
+use super::frame::{CHAIN_START, Frame};
+
 /// Blocks and frames start at multiples of this many bytes.
 pub const UNIT_BYTES: u64 = 64;
 /// The size of a segment's header, in bytes; the first group stands behind it.
@@ -34,20 +36,44 @@ const _: () = assert!(SECTOR_BYTES.is_multiple_of(UNIT_BYTES) && SEGMENT_HEADER_
 const _: () = assert!(MIN_SEGMENT_BYTES.is_multiple_of(SECTOR_BYTES));
 const _: () = assert!(SECOND_ATTEST_OFFSET.is_multiple_of(SECTOR_BYTES) && SECOND_ATTEST_OFFSET < SEGMENT_HEADER_BYTES);
 
-/// The frame before a journal's (or a segment's) first one.
+/// The end of a log, or of a prefix of it: all that is needed to check the next frame.
+///
+/// A journal, a segment, a backup and a seed stream each start at the end of the log before them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogStart {
-    /// Its log id; `None` for an empty log.
+pub struct LogEnd {
+    /// The log id of the frame before this position; `None` for an empty log.
     pub previous: Option<LogId>,
-    /// The chain value after it; [`super::CHAIN_START`] for an empty log.
+    /// The chain value after that frame.
     pub chain: u64,
 }
 
-impl LogStart {
-    /// The index of the frame that follows.
+impl LogEnd {
+    /// The end of an empty log.
+    pub const EMPTY: Self = Self { previous: None, chain: CHAIN_START };
+
+    /// The position after `frame`.
+    #[must_use]
+    pub fn after(frame: &Frame) -> Self {
+        Self { previous: Some(frame.log_id()), chain: frame.chain() }
+    }
+
+    /// The index of the next frame.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.previous.map_or(LogIndex(0), |previous| previous.index.next())
+    }
+
+    /// Advances over `frame` if it has the next index, no lower term, and continues the chain. Returns whether it did.
+    #[must_use]
+    pub fn accept(&mut self, frame: &Frame) -> bool {
+        let LogId { term, index } = frame.log_id();
+        let follows = index == self.next_index()
+            && self.previous.is_none_or(|previous| previous.term <= term)
+            && frame.follows(self.chain);
+        if follows {
+            *self = Self::after(frame);
+        }
+        follows
     }
 }
 

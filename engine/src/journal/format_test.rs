@@ -5,7 +5,7 @@ use std::sync::Arc;
 use calamus_disk::RealDisk;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 
-use super::format::{Geometry, LogStart, SEGMENT_HEADER_BYTES, segment_number, segment_path, span, spare_number};
+use super::format::{Geometry, LogEnd, SEGMENT_HEADER_BYTES, segment_number, segment_path, span, spare_number};
 use super::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
 use super::journal_test::{EMPTY, done, frames_after, small};
 use super::segment::SegmentHeader;
@@ -68,7 +68,7 @@ fn golden_segment_header() {
         segment_bytes: 0x1_0000,
         first_group: 0x22,
         epoch: 0x33,
-        start: LogStart { previous: Some(LogId::new(0x44, 0x55)), chain: 0x66 },
+        start: LogEnd { previous: Some(LogId::new(0x44, 0x55)), chain: 0x66 },
     };
     #[rustfmt::skip]
     let fields = vec![
@@ -100,7 +100,7 @@ fn golden_segment_header() {
 #[test]
 fn a_segment_header_with_numbers_that_no_journal_reaches_is_none() {
     let sound = SegmentHeader { number: 1, segment_bytes: 1 << 20, first_group: 1, epoch: 0, start: EMPTY };
-    let far = LogStart { previous: Some(LogId::new(1, u64::MAX)), chain: 1 };
+    let far = LogEnd { previous: Some(LogId::new(1, u64::MAX)), chain: 1 };
     for header in [
         SegmentHeader { start: far, ..sound },
         SegmentHeader { epoch: u64::MAX, ..sound },
@@ -134,7 +134,7 @@ fn a_small_journal_byte_by_byte() {
     let options = small(JournalMode::Inline);
     let journal = Journal::create(Arc::new(RealDisk::new()), folder.path(), EMPTY, options).expect("create");
     let frames = frames_after(EMPTY, 5, &[10, 100, 0]);
-    let at = |index: usize| LogStart { previous: Some(frames[index].log_id()), chain: frames[index].chain() };
+    let at = |index: usize| LogEnd { previous: Some(frames[index].log_id()), chain: frames[index].chain() };
     journal.append(frames[..2].to_vec(), done().0).expect("append");
     journal.append(frames[2..].to_vec(), done().0).expect("append");
     journal.cut_after(at(1).previous, done().0).expect("cut");

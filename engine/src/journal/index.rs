@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 
-use crate::journal::format::LogStart;
+use crate::journal::format::LogEnd;
 
 /// What is known of a frame without reading it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,19 +22,19 @@ pub(super) struct Entry {
 }
 
 pub(super) struct Index {
-    start: LogStart,
+    start: LogEnd,
     entries: VecDeque<Entry>,
     /// (first index of the term, term), ascending.
     terms: VecDeque<(LogIndex, Term)>,
 }
 
 impl Index {
-    pub fn new(start: LogStart) -> Self {
+    pub fn new(start: LogEnd) -> Self {
         Self { start, entries: VecDeque::new(), terms: VecDeque::new() }
     }
 
     /// The frame before the first kept one.
-    pub fn start(&self) -> LogStart {
+    pub fn start(&self) -> LogEnd {
         self.start
     }
 
@@ -49,11 +49,11 @@ impl Index {
     }
 
     /// The last frame: of those kept, else the one before.
-    pub fn end(&self) -> LogStart {
+    pub fn end(&self) -> LogEnd {
         match (self.entries.back(), self.terms.back()) {
             (Some(entry), Some((_, term))) => {
                 let index = LogIndex(self.next_index().0 - 1);
-                LogStart { previous: Some(LogId { term: *term, index }), chain: entry.chain }
+                LogEnd { previous: Some(LogId { term: *term, index }), chain: entry.chain }
             }
             _ => self.start,
         }
@@ -109,7 +109,7 @@ impl Index {
 
     /// Forgets everything after `last`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        let kept = LogStart { previous: last, chain: 0 }.next_index().0 - self.first_index().0;
+        let kept = LogEnd { previous: last, chain: 0 }.next_index().0 - self.first_index().0;
         self.entries.truncate(usize::try_from(kept).expect("no more than there are"));
         while self.terms.back().is_some_and(|(first, _)| last.is_none_or(|last| *first > last.index)) {
             self.terms.pop_back();
@@ -117,7 +117,7 @@ impl Index {
     }
 
     /// Forgets everything up to the frame before the new first one.
-    pub fn purge(&mut self, start: LogStart) {
+    pub fn purge(&mut self, start: LogEnd) {
         let gone = start.next_index().0 - self.first_index().0;
         self.entries.drain(..usize::try_from(gone).expect("no more than there are"));
         self.start = start;
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     fn filled() -> Index {
-        let mut index = Index::new(LogStart { previous: Some(LogId::new(1, 9)), chain: 90 });
+        let mut index = Index::new(LogEnd { previous: Some(LogId::new(1, 9)), chain: 90 });
         for (term, at) in [(1, 10), (1, 11), (3, 12), (3, 13), (7, 14)] {
             index.push(LogId::new(term, at), Entry { position: JournalPosition(at * 64), chain: at * 10, bytes: 72 });
         }
@@ -150,11 +150,11 @@ mod tests {
             [(1, 9), (1, 10), (1, 11), (3, 12), (3, 13), (7, 14)].map(|(t, i)| LogId::new(t, i)).into();
         assert_eq!(ids(&index), all);
         assert_eq!(index.chain(LogIndex(9)), Some(90));
-        index.purge(LogStart { previous: Some(LogId::new(3, 12)), chain: 120 });
+        index.purge(LogEnd { previous: Some(LogId::new(3, 12)), chain: 120 });
         assert_eq!(ids(&index), all[3..]);
         index.truncate_after(Some(LogId::new(3, 13)));
         assert_eq!(ids(&index), all[3..5]);
-        assert_eq!(index.end(), LogStart { previous: Some(LogId::new(3, 13)), chain: 130 });
+        assert_eq!(index.end(), LogEnd { previous: Some(LogId::new(3, 13)), chain: 130 });
         index.truncate_after(Some(LogId::new(3, 12)));
         assert_eq!(index.end(), index.start());
         assert_eq!(index.log_id(LogIndex(13)), None);

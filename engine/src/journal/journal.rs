@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::journal::cache::Cache;
 use crate::journal::dones::{Done, panicked};
 use crate::journal::format::{
-    FIRST_SEGMENT, Geometry, LogStart, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, is_segment_size, segment_number,
+    FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, is_segment_size, segment_number,
     segment_path, span, spare_path,
 };
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, MAX_PAYLOAD_BYTES};
@@ -56,7 +56,7 @@ impl Journal {
     pub fn create(
         disk: Arc<dyn Disk>,
         directory: &Path,
-        start: LogStart,
+        start: LogEnd,
         options: JournalOptions,
     ) -> Result<Self, StorageError> {
         let refuse = |kind, what: String| {
@@ -304,7 +304,7 @@ impl Journal {
 
     /// The frame before the first kept one.
     #[must_use]
-    pub fn first_kept(&self) -> LogStart {
+    pub fn first_kept(&self) -> LogEnd {
         self.shared().state.lock().index.start()
     }
 

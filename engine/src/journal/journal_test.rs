@@ -11,11 +11,11 @@ use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{Disk, OpenMode, RealDisk};
 
 use super::frame::{Frame, FrameKind, Payload};
-use super::{Done, Journal, JournalMode, JournalOptions, LogStart, Scan, inspect};
+use super::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan, inspect};
 use crate::journal::CHAIN_START;
 use crate::journal::segment::{Zeroing, make_zeroed};
 
-pub(super) const EMPTY: LogStart = LogStart { previous: None, chain: CHAIN_START };
+pub(super) const EMPTY: LogEnd = LogEnd { previous: None, chain: CHAIN_START };
 
 pub(super) fn small(mode: JournalMode) -> JournalOptions {
     JournalOptions {
@@ -28,7 +28,7 @@ pub(super) fn small(mode: JournalMode) -> JournalOptions {
 }
 
 /// Frames of these payload lengths behind the journal's last one, in `term`.
-pub(super) fn frames_after(start: LogStart, term: u64, lengths: &[usize]) -> Vec<Frame> {
+pub(super) fn frames_after(start: LogEnd, term: u64, lengths: &[usize]) -> Vec<Frame> {
     let mut end = start;
     let one = |length: &usize| {
         let index = end.next_index();
@@ -42,14 +42,14 @@ pub(super) fn frames_after(start: LogStart, term: u64, lengths: &[usize]) -> Vec
             end.chain,
             payload,
         );
-        end = LogStart { previous: Some(frame.log_id()), chain: frame.chain() };
+        end = LogEnd { previous: Some(frame.log_id()), chain: frame.chain() };
         frame
     };
     lengths.iter().map(one).collect()
 }
 
-pub(super) fn end_of(journal: &Journal) -> LogStart {
-    LogStart { previous: journal.last(), chain: journal.last_chain() }
+pub(super) fn end_of(journal: &Journal) -> LogEnd {
+    LogEnd { previous: journal.last(), chain: journal.last_chain() }
 }
 
 /// A callback, and where its outcome arrives.

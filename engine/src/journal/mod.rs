@@ -143,7 +143,7 @@ mod walk_test;
 
 pub use dones::Done;
 pub(crate) use follow::Waited;
-pub use format::LogStart;
+pub use format::LogEnd;
 pub use frame::CHAIN_START;
 pub use inspect::{FrameInfo, frame_hash, frames, inspect};
 pub use journal::Journal;
@@ -154,3 +154,7 @@ pub(crate) use scrub::BadPart;
 pub use state::{InOrder, JournalStats};
 pub use survey::{SegmentInfo, SpareInfo, Survey, survey};
 pub use walk::Damage;
+
+#[doc(hidden)]
+#[deprecated(note = "use `LogEnd`")]
+pub type LogStart = LogEnd;

@@ -1,6 +1,6 @@
 //! What an embedding program can set of the journal.
 
-use crate::fail_points::FailPoints;
+use calamus_disk::FailPoints;
 
 /// Who does the journal's work.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

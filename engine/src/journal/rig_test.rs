@@ -14,7 +14,7 @@ use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
 use super::frame::Frame;
 use super::journal_test::{EMPTY, frames_after, small};
-use super::{Done, Journal, JournalMode, JournalOptions, LogStart, Scan};
+use super::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan};
 
 const DIRECTORY: &str = "/db/journal";
 
@@ -51,8 +51,8 @@ enum Ask {
     Cut(Option<LogId>, Done),
 }
 
-pub(super) fn end_of(frames: &[Frame]) -> LogStart {
-    frames.last().map_or(EMPTY, |last| LogStart { previous: Some(last.log_id()), chain: last.chain() })
+pub(super) fn end_of(frames: &[Frame]) -> LogEnd {
+    frames.last().map_or(EMPTY, |last| LogEnd { previous: Some(last.log_id()), chain: last.chain() })
 }
 
 fn options() -> JournalOptions {

@@ -14,7 +14,7 @@ use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::journal::JournalOptions;
-use crate::journal::format::{LogStart, segment_path};
+use crate::journal::format::{LogEnd, segment_path};
 use crate::journal::index::{Entry, Index};
 use crate::journal::state::{CutTarget, Segment};
 use crate::journal::walk::{Damage, Walker};
@@ -24,9 +24,9 @@ use crate::journal::writer::Writer;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scan {
     /// The frame before the first one.
-    pub first: LogStart,
+    pub first: LogEnd,
     /// The last frame, or `first` if there is none.
-    pub last: LogStart,
+    pub last: LogEnd,
     /// How many frames there are.
     pub frames: u64,
     /// The highest commit index in any frame's header: that much was committed for certain.

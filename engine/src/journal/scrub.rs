@@ -28,8 +28,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
 
-use crate::damage::DamagedPart;
-use crate::journal::format::{LogStart, SECTOR_BYTES, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span};
+use crate::journal::format::{LogEnd, SECTOR_BYTES, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span};
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
 use crate::journal::group::{GroupBlock, GroupKind};
 use crate::journal::index::Entry;
@@ -37,6 +36,7 @@ use crate::journal::rebuild::{self, Unit, numbered};
 use crate::journal::run::Shared;
 use crate::journal::segment::SegmentHeader;
 use crate::journal::state::State;
+use crate::store::damage::DamagedPart;
 
 /// What a look at some frames found.
 pub(crate) struct Piece {
@@ -72,7 +72,7 @@ struct Run {
     file: Arc<dyn DiskFile>,
     segment: u64,
     /// What the header of the segment says, if the run begins with it.
-    start: Option<LogStart>,
+    start: Option<LogEnd>,
     /// Where the run begins and ends in the segment, in bytes.
     from: u64,
     to: u64,
@@ -197,7 +197,7 @@ fn compare(shared: &Shared, run: &Run, bytes: &Bytes, aligned: u64) -> Vec<Bad> 
     bad
 }
 
-fn header_of(shared: &Shared, run: &Run, start: LogStart, bytes: &[u8]) -> Result<SegmentHeader, String> {
+fn header_of(shared: &Shared, run: &Run, start: LogEnd, bytes: &[u8]) -> Result<SegmentHeader, String> {
     let header = SegmentHeader::decode(bytes)?;
     let fits =
         header.number == run.segment && header.segment_bytes == shared.geometry.segment_bytes && header.start == start;

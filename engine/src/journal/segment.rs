@@ -24,7 +24,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, NEVER_REACHED};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
-use crate::journal::format::{LogStart, SEGMENT_HEADER_BYTES};
+use crate::journal::format::{LogEnd, SEGMENT_HEADER_BYTES};
 
 const MAGIC: [u8; 4] = *b"CSEG";
 const FORMAT_VERSION: u16 = 2;
@@ -47,7 +47,7 @@ pub struct SegmentHeader {
     /// The cut epoch its first group has.
     pub epoch: u64,
     /// The frame before its first one.
-    pub start: LogStart,
+    pub start: LogEnd,
 }
 
 impl SegmentHeader {
@@ -93,7 +93,7 @@ impl SegmentHeader {
             segment_bytes: u64_at(16),
             first_group: u64_at(24),
             epoch: u64_at(32),
-            start: LogStart { previous, chain: u64_at(56) },
+            start: LogEnd { previous, chain: u64_at(56) },
         };
         let (term, index) = previous.map_or((0, 0), |previous| (previous.term.0, previous.index.0));
         let end = header.number.saturating_mul(header.segment_bytes);

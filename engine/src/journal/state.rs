@@ -21,7 +21,7 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 
 use crate::journal::cache::Cache;
 use crate::journal::dones::{Done, Dones};
-use crate::journal::format::{Geometry, LogStart, SEGMENT_HEADER_BYTES, span};
+use crate::journal::format::{Geometry, LogEnd, SEGMENT_HEADER_BYTES, span};
 use crate::journal::frame::Frame;
 use crate::journal::index::{Entry, Index};
 use crate::journal::spare::Spares;
@@ -36,7 +36,7 @@ const MAX_GROUP_FRAMES: usize = 340;
 pub(super) struct Segment {
     pub number: u64,
     /// The frame before its first one.
-    pub start: LogStart,
+    pub start: LogEnd,
     /// Opened to be read.
     pub file: Arc<dyn DiskFile>,
 }
@@ -68,7 +68,7 @@ pub(super) struct CutTarget {
     pub segment: u64,
     pub offset: u64,
     /// The last frame that stays.
-    pub last: LogStart,
+    pub last: LogEnd,
 }
 
 /// What the journal's thread is to do next.
@@ -239,7 +239,7 @@ impl State {
     pub fn cut_after(&mut self, last: Option<LogId>, done: Done) {
         let known = last.map_or(self.index.start().previous, |last| self.index.log_id(last.index));
         assert_eq!(known, last, "a cut after a frame that the journal does not have");
-        let first_gone = LogStart { previous: last, chain: 0 }.next_index();
+        let first_gone = LogEnd { previous: last, chain: 0 }.next_index();
         self.index.truncate_after(last);
         self.cache.truncate_from(first_gone);
         if self.durable.is_some_and(|durable| durable.index >= first_gone) {
@@ -349,7 +349,7 @@ impl State {
         CutTarget {
             segment,
             offset: offset + span(entry.bytes as usize),
-            last: LogStart { previous: last, chain: entry.chain },
+            last: LogEnd { previous: last, chain: entry.chain },
         }
     }
 

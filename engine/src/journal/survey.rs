@@ -14,7 +14,7 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use calamus_disk::{BLOCK_BYTES, Disk, OpenMode};
 
 use crate::journal::format::{
-    Geometry, LogStart, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_number, segment_path, span, spare_number,
+    Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_number, segment_path, span, spare_number,
 };
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
 use crate::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
@@ -59,7 +59,7 @@ pub struct Survey {
     /// The spares.
     pub spares: Vec<SpareInfo>,
     /// The frame before the first one; `None` if no header says it.
-    pub first: Option<LogStart>,
+    pub first: Option<LogEnd>,
     /// The last frame before any damage, and how many there are up to it.
     pub last: Option<LogId>,
     /// How many frames there are before any damage.
@@ -208,7 +208,7 @@ struct Behind<'s> {
     /// Epoch and number of the last block.
     current: (u64, u64),
     /// The last frame whose header was read, if nothing is missing between it and the place looked at.
-    last: Option<LogStart>,
+    last: Option<LogEnd>,
 }
 
 impl Behind<'_> {
@@ -293,8 +293,7 @@ impl Behind<'_> {
                 }
             };
             let payload = window.bytes(offset + FRAME_HEADER_BYTES as u64, header.payload_bytes() as u64)?;
-            let (start, bytes) =
-                (LogStart { previous: Some(header.log_id), chain: header.chain }, header.frame_bytes());
+            let (start, bytes) = (LogEnd { previous: Some(header.log_id), chain: header.chain }, header.frame_bytes());
             match header.with_payload(payload) {
                 Ok(frame) => self.frame(&frame, self.geometry.position(segment, offset)),
                 Err(error) => self.lost(segment, offset, index, error.to_string()),

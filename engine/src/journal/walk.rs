@@ -10,7 +10,7 @@ use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::journal::format::{
-    Geometry, LogStart, SEGMENT_HEADER_BYTES, UNIT_BYTES, is_segment_size, segment_number, segment_path, span,
+    Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, is_segment_size, segment_number, segment_path, span,
 };
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
 use crate::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
@@ -74,7 +74,7 @@ pub(super) struct Walker {
     /// The segments entered so far.
     pub segments: VecDeque<Segment>,
     /// The last frame walked over.
-    pub last: LogStart,
+    pub last: LogEnd,
     /// Where it ends: segment and offset in it.
     pub tail: (u64, u64),
     /// What the block of the last frame, or a later cut, attests; the first segment's begin without one.
@@ -246,7 +246,7 @@ impl Walker {
         Ok(GroupBlock::decode(&bytes, self.position()))
     }
 
-    fn is_next_cut(&self, block: &GroupBlock, last: LogStart) -> bool {
+    fn is_next_cut(&self, block: &GroupBlock, last: LogEnd) -> bool {
         block.kind == GroupKind::Cut
             && block.epoch > self.epoch
             && block.number > self.number
@@ -297,7 +297,7 @@ impl Walker {
             match next_header(&mut self.headers, offset, last, group)? {
                 Ok(header) => {
                     offset += span(header.frame_bytes());
-                    last = LogStart { previous: Some(header.log_id), chain: header.chain };
+                    last = LogEnd { previous: Some(header.log_id), chain: header.chain };
                     group.frames_left -= 1;
                 }
                 Err(what) => {
@@ -324,7 +324,7 @@ impl Walker {
         let position = self.position();
         self.offset += span(frame.frame_bytes());
         self.group = Some(OpenGroup { frames_left: group.frames_left - 1, ..group });
-        self.last = LogStart { previous: Some(frame.log_id()), chain: frame.chain() };
+        self.last = LogEnd { previous: Some(frame.log_id()), chain: frame.chain() };
         self.tail = (self.segment, self.offset);
         self.attested = group.attested;
         (frame, position)
@@ -409,7 +409,7 @@ impl Walker {
 fn next_header(
     window: &mut Window,
     offset: u64,
-    last: LogStart,
+    last: LogEnd,
     group: OpenGroup,
 ) -> Result<Result<FrameHeader, String>, StorageError> {
     let header = match FrameHeader::parse(&window.bytes(offset, FRAME_HEADER_BYTES as u64)?) {

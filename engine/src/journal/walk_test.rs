@@ -10,7 +10,7 @@ use std::sync::Arc;
 use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{Disk, OpenMode, SimDisk};
 
-use super::format::{FIRST_SEGMENT, LogStart, SEGMENT_HEADER_BYTES, segment_path};
+use super::format::{FIRST_SEGMENT, LogEnd, SEGMENT_HEADER_BYTES, segment_path};
 use super::frame::Frame;
 use super::group::{GroupBlock, GroupKind, chain_low};
 use super::journal_test::{EMPTY, frames_after};
@@ -21,7 +21,7 @@ use super::walk::Walker;
 const SEGMENT_BYTES: u64 = 64 << 10;
 const DIRECTORY: &str = "/";
 
-fn header(number: u64, first_group: u64, epoch: u64, start: LogStart) -> SegmentHeader {
+fn header(number: u64, first_group: u64, epoch: u64, start: LogEnd) -> SegmentHeader {
     SegmentHeader { number, segment_bytes: SEGMENT_BYTES, first_group, epoch, start }
 }
 
@@ -129,11 +129,7 @@ fn a_frame_follows_by_chain_and_term() {
     let start = end_of(&frames[..2]);
     let found = |next: &[Frame]| walk(&[first_segment(&frames).group(9, 3, next, |_| ())]);
     assert_eq!(found(&frames_after(start, 5, &[30])), (3, false));
-    assert_eq!(
-        found(&frames_after(LogStart { chain: start.chain + 1, ..start }, 5, &[30])),
-        (2, false),
-        "another past"
-    );
+    assert_eq!(found(&frames_after(LogEnd { chain: start.chain + 1, ..start }, 5, &[30])), (2, false), "another past");
     assert_eq!(found(&frames_after(start, 4, &[30])), (2, false), "a lower term");
 }
 

@@ -29,7 +29,7 @@ use calamus_disk::ids::JournalPosition;
 use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
 
 use crate::journal::format::{
-    Geometry, LogStart, SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span,
+    Geometry, LogEnd, SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span,
 };
 use crate::journal::frame::{FRAME_HEADER_BYTES, Frame};
 use crate::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
@@ -56,7 +56,7 @@ pub(super) struct Writer {
     /// Up to where a block on disk says that the journal is durable.
     pub attested: JournalPosition,
     /// The last frame on disk.
-    pub last: LogStart,
+    pub last: LogEnd,
     /// Bytes behind the end are not known to be worthless: the next cut may not be left out.
     pub must_cut: bool,
     /// What stands in the block of `offset` before it, if that is known.
@@ -115,7 +115,7 @@ impl Writer {
             self.file.sync_data()?;
         }
         let last = frames.last().expect("a group has frames");
-        self.last = LogStart { previous: Some(last.log_id()), chain: last.chain() };
+        self.last = LogEnd { previous: Some(last.log_id()), chain: last.chain() };
         self.number = block.number;
         self.offset = end;
         self.attested = attested;

@@ -3,5 +3,6 @@
 pub mod feed;
 pub mod seed;
 
+pub use crate::journal::LogEnd;
 #[doc(hidden)]
-pub use crate::fail_points::FailPoints;
+pub use calamus_disk::FailPoints;

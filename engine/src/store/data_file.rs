@@ -41,7 +41,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::PageSums;
 use super::recheck::Recheck;
-use crate::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
+use crate::store::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
 use crate::store::versions::PageBits;
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;

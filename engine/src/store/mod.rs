@@ -20,6 +20,7 @@
 
 mod apply;
 pub(crate) mod current;
+pub mod damage;
 mod data_file;
 mod head;
 mod marks;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use calamus_disk::ids::{Digest, LogId, Timeline, TxnId};
 
+use crate::journal::LogEnd;
 use crate::store::record::RecordHeader;
 use crate::tree::page::superblock::Superblock;
 
@@ -25,6 +26,12 @@ pub struct AppliedState {
 }
 
 impl AppliedState {
+    /// The position in the log after the last applied frame.
+    #[must_use]
+    pub fn log_end(&self) -> LogEnd {
+        LogEnd { previous: self.log_id, chain: self.chain }
+    }
+
     /// Whether a record changes this state, which is of `timeline`; else it is void. The one place where that is decided,
     /// when applying, recovering, seeding and checking, on every node alike.
     pub(crate) fn is_changed_by(&self, record: &RecordHeader, timeline: Timeline) -> bool {

@@ -13,7 +13,7 @@ use super::place::Place;
 use crate::engine::checkpoint::write_pages;
 use crate::engine::{EngineOptions, Paths, open_store};
 use crate::journal::frame::{Frame, FrameKind, Payload};
-use crate::journal::{Journal, LogStart};
+use crate::journal::{Journal, LogEnd};
 use crate::store::meta::NodeIdentity;
 use crate::store::meta::NodeMeta;
 use crate::store::{AppliedState, Counters, Store};
@@ -56,7 +56,7 @@ pub(super) struct Forked {
 pub(super) fn fork(place: &Place, built: &Built, new: &New<'_>) -> Result<Forked, RestoreError> {
     let before = alone(place, &built.state, new);
     let journal_options = new.options.journal;
-    let start = LogStart { previous: before.log_id, chain: before.chain };
+    let start = LogEnd { previous: before.log_id, chain: before.chain };
     Journal::create(place.disk.clone(), &Paths::journal(&place.home), start, journal_options)?.close();
     let mut meta = NodeMeta {
         generation: place.generation,

@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use calamus_disk::FailPoints;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use crate::fail_points::FailPoints;
 use crate::store::Store;
 use crate::store::versions::Image;
 use crate::tree::page::Page;

@@ -3,6 +3,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_disk::FailPoints;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, PageNumber};
 use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
@@ -12,7 +13,6 @@ use super::replay::{for_each_frame, replay_blindly};
 use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
-use crate::fail_points::FailPoints;
 use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::store::record::{RECORD_HEADER_BYTES, Record};
 use crate::store::versions::Image;

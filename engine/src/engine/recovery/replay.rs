@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use calamus_disk::FailPoints;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, Timeline};
 
 use super::in_place::{PutError, put_in_place};
-use crate::fail_points::FailPoints;
 use crate::journal::Journal;
 use crate::journal::frame::{Frame, FrameKind};
 use crate::store::record::{Record, RecordError};

@@ -8,10 +8,10 @@ use calamus_disk::{Disk, Fault, OpenMode, SimDisk, Trouble};
 
 use super::scrub_test::{filled, parts, place, place_of, put};
 use crate::care::check_directory;
-use crate::damage::{DamagedPart, FoundBy};
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, create, options};
 use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::store::damage::{DamagedPart, FoundBy};
 
 /// Every byte of the journal that means something, below the end.
 #[test]

@@ -42,7 +42,7 @@
 //! An old content that was there *before* the node was started is another matter: what a page must hold is known only
 //! from when it was written, or first read, in this process. So what a pass finds first is taken for right, and at its end
 //! the sum over all pages must be the digest of the finished checkpoint. If it is not, some page is old, and which is not
-//! known ([`DamagedPart::State`](crate::damage::DamagedPart)). That, too, takes one pass from the start on.
+//! known ([`DamagedPart::State`](crate::store::damage::DamagedPart)). That, too, takes one pass from the start on.
 //!
 //! # What cannot be told
 //!

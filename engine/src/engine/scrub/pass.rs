@@ -8,10 +8,10 @@ use calamus_disk::ids::{LogIndex, PageNumber};
 use super::RepairError;
 use super::background::ScrubReport;
 use super::repair::zero_free_pages;
-use crate::damage::{Damage, DamagedPart, FoundBy};
 use crate::engine::Core;
 use crate::journal::BadPart;
 use crate::store::Store;
+use crate::store::damage::{Damage, DamagedPart, FoundBy};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 

@@ -26,10 +26,10 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
 
 use super::pass;
-use crate::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 use crate::engine::{Core, Engine};
 use crate::journal::frame::Frame;
 use crate::store::Store;
+use crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 use crate::store::versions::Image;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 

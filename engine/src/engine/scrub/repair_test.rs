@@ -8,11 +8,11 @@ use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
 use super::RepairError;
 use super::scrub_test::{KEYS, byte_of, data, filled, leaf_of, parts, place, place_of, put};
-use crate::damage::DamagedPart;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create, options};
 use crate::journal::frame::{Frame, FrameKind};
 use crate::store::ApplyError;
+use crate::store::damage::DamagedPart;
 use crate::tree::btree::{PageSource, ReadError};
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 

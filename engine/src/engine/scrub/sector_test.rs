@@ -13,10 +13,10 @@ use rustix::io::Errno;
 
 use super::scrub_test::{KEYS, byte_of, data, filled, leaf_of, parts, place, place_of, put};
 use crate::care::OfflineState;
-use crate::damage::DamagedPart;
 use crate::engine::Engine;
 use crate::engine::rig_test::{catch_up, check, options};
 use crate::journal::frame::Frame;
+use crate::store::damage::DamagedPart;
 use crate::tree::btree::{PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;
 

@@ -15,7 +15,7 @@ use super::{SeedChunk, SeedError, SeedManifest, SeedResume};
 use crate::engine::recovery::replay::{advance, for_each_frame, timeline_of};
 use crate::engine::{Core, Engine, Paths, open_store};
 use crate::journal::frame::Frame;
-use crate::journal::{Journal, JournalOptions, LogStart};
+use crate::journal::{Journal, JournalOptions, LogEnd};
 use crate::store::meta::NodeMeta;
 use crate::store::{AppliedState, AtOnce, DataFile, NewPages, NoProof, Store, carried, digest_of_file};
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -232,7 +232,7 @@ impl SeedReceiver {
         let disk = &self.core.disk;
         let data = disk.open(&Paths::data(&self.home), OpenMode::CreateNew)?;
         data.set_len(u64::from(page_count) * PAGE_BYTES as u64)?;
-        let start = LogStart { previous: checkpoint.log_id, chain: checkpoint.chain };
+        let start = LogEnd { previous: checkpoint.log_id, chain: checkpoint.chain };
         let options = self.journal_options();
         let journal = Journal::create(disk.clone(), &Paths::journal(&self.home), start, options)?;
         let pages = NewPages::new(AtOnce(data), page_count);
