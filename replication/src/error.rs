@@ -11,7 +11,7 @@ use std::fmt;
 use calamus_proto::v1::ErrorDetail;
 use calamus_proto::v1::error_detail::OutcomeClass;
 
-use crate::seam::{LeaderInfo, ReadIndexError};
+use crate::consensus::{LeaderInfo, ReadIndexError};
 
 /// Stable words for programs: see [`TxnError::reason`].
 pub mod reason {
@@ -243,6 +243,7 @@ impl TxnError {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use calamus_engine::error::StorageError;
 
-use crate::seam::LeaderInfo;
+use crate::consensus::LeaderInfo;
 
 /// Why an operation on the node or the cluster failed.
 #[derive(Debug, Clone, thiserror::Error)]

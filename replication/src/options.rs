@@ -3,9 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::merger::MergerOptions;
-use crate::network::reach::Reach;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
+
+use crate::leader::merger::MergerOptions;
+use crate::raft::reach::Reach;
 
 /// How a node takes part in the consensus.
 #[derive(Debug, Clone)]
@@ -227,6 +228,7 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

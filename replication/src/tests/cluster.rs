@@ -13,19 +13,20 @@ use calamus_engine::env::{Disk, LosingDisk, RealDisk};
 use calamus_engine::ids::Term;
 use calamus_engine::offline::check_directory;
 use calamus_engine::{Engine, NodeIdentity};
-use calamus_proto::v1::{self as proto, AddRequest, TxnResponse};
+use calamus_proto::v1 as proto;
+use calamus_proto::v1::{AddRequest, TxnResponse};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
 
 use super::support;
+use crate::cluster::seeding::SeedFrom;
+use crate::consensus::{Consensus, Leadership};
 use crate::error::TxnError;
 use crate::node::Node;
+use crate::node::replica::Replica;
 use crate::options::NodeConfig;
-use crate::replica::Replica;
-use crate::seam::{Consensus, Leadership};
-use crate::seeding::SeedFrom;
 use crate::test_requests;
 
 pub(super) const TREE: &str = "t";

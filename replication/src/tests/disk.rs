@@ -13,11 +13,11 @@ use openraft::type_config::TypeConfigExt;
 
 use super::cluster::{TestCluster, retry};
 use super::support;
-use crate::log_store::{Early, LogStore, SwitchGate};
-use crate::network::convert::to_raft_log_id;
+use crate::consensus::Leadership;
 use crate::options::NodeConfig;
-use crate::seam::Leadership;
+use crate::raft::log_store::{Early, LogStore, SwitchGate};
 use crate::test_requests::{put, txn};
+use crate::types::convert::to_raft_log_id;
 use crate::types::{Entry, TypeConfig};
 
 /// Appends while syncs hang, and looks who was told what.

@@ -5,8 +5,8 @@ use calamus_engine::env::LosingDisk;
 use calamus_proto::v1::{Consistency, TxnResponse};
 
 use super::cluster::{TREE, TestCluster, TestNode, retry};
+use crate::consensus::Leadership;
 use crate::error::{Outcome, TxnError, reason};
-use crate::seam::Leadership;
 use crate::test_requests::{delete, txn};
 
 static VALUE: [u8; 60_000] = [b'v'; 60_000];

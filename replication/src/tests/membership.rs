@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use calamus_proto::v1::{self as proto, AddRequest, RemoveRequest};
+use calamus_proto::v1 as proto;
+use calamus_proto::v1::{AddRequest, RemoveRequest};
 
 use super::cluster::{TestCluster, TestNode, retry};
 use super::support::CLUSTER;
-use crate::membership::PROMOTION_TICK;
+use crate::cluster::membership::PROMOTION_TICK;
 use crate::node_error::NodeError;
 use crate::options::NodeConfig;
 use crate::types::Aim;

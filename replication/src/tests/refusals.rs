@@ -9,8 +9,8 @@ use tonic::transport::Channel;
 
 use super::cluster::TestNode;
 use super::support::CLUSTER;
-use crate::network::convert;
 use crate::options::NodeConfig;
+use crate::types::convert;
 
 const SENDER: RaftId = RaftId(77);
 

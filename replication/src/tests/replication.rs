@@ -4,9 +4,9 @@ use calamus_engine::ids::Term;
 use calamus_proto::v1::Consistency;
 
 use super::cluster::{PATIENCE, TestCluster, TestNode, retry};
+use crate::consensus::{Consensus, Leadership, Proposed, ReadIndexError};
 use crate::node_error::NodeError;
 use crate::options::NodeConfig;
-use crate::seam::{Consensus, Leadership, Proposed, ReadIndexError};
 
 fn value(number: u32) -> Vec<u8> {
     format!("value {number} ").into_bytes().repeat(20)
@@ -111,8 +111,8 @@ fn leading_on_after_a_restart_is_found() {
 #[cfg(feature = "mutants")]
 #[test]
 fn a_leader_whose_merger_panics_is_replaced() {
-    let mutants = crate::merger::Mutants { panics: true, ..Default::default() };
-    let merger = crate::merger::MergerOptions { mutants, ..Default::default() };
+    let mutants = crate::leader::merger::Mutants { panics: true, ..Default::default() };
+    let merger = crate::leader::merger::MergerOptions { mutants, ..Default::default() };
     let first = NodeConfig { merger, ..NodeConfig::default() };
     let cluster = TestCluster::start_each(3, &first, &NodeConfig::default());
     let lost = retry("the first node leads", || cluster.nodes[0].leading().map(|_| &cluster.nodes[0]));

@@ -8,7 +8,7 @@ use calamus_engine::env::{Disk, RealDisk};
 
 use super::cluster::{TestCluster, TestNode, retry};
 use super::support;
-use crate::membership;
+use crate::cluster::membership;
 
 /// What a server does with `--bootstrap` is done already; others join as they join any cluster, and get the restored pages.
 #[test]

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::poll;
+use futures::{FutureExt, poll};
 use openraft::ReadPolicy;
 use tokio::runtime::Runtime;
 
-#[cfg(feature = "mutants")]
-use super::cluster::PATIENCE;
 use super::cluster::{TestNode, retry};
 use super::scripted::{Arrived, ScriptedPeer};
 use crate::options::NodeConfig;
 use crate::test_requests::{put, txn};
 use crate::types::{Membership, NodeInfo};
+
+#[cfg(feature = "mutants")]
+use super::cluster::PATIENCE;
 
 /// A leader of three whose other members are scripted, and live as long as `runtime`.
 pub(super) fn leader_of_scripted(

@@ -15,12 +15,12 @@ use tokio::sync::watch;
 use super::cluster::{TREE, TestCluster, retry};
 use super::replication::{purge_past, write_range};
 use super::support;
-use crate::core::Standing;
-use crate::log_store::SwitchGate;
-use crate::network::convert::to_log_id;
+use crate::cluster::seeding::Seeded;
 use crate::options::NodeConfig;
-use crate::seeding::Seeded;
-use crate::state_machine::{StateMachine, StopReason, Ticket, meta_of};
+use crate::raft::core::Standing;
+use crate::raft::log_store::SwitchGate;
+use crate::raft::state_machine::{StateMachine, StopReason, Ticket, meta_of};
+use crate::types::convert::to_log_id;
 
 fn engine(root: &Path, name: &str) -> Engine {
     support::create(Arc::new(RealDisk::new()), &root.join(name), &support::identity(1, name, "nowhere:1"))

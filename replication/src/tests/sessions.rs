@@ -6,7 +6,7 @@ use calamus_proto::v1::{
 
 use super::cluster::{TestCluster, TestNode, retry};
 use crate::error::{Outcome, TxnError, reason};
-use crate::sessions::layout::TREE as SESSIONS;
+use crate::leader::sessions::layout::TREE as SESSIONS;
 use crate::test_requests::{add, get, txn};
 
 /// As this sequence: adds 1, and reads what it came to.

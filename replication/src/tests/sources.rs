@@ -14,12 +14,12 @@ use calamus_proto::raft::v1 as wire;
 use super::cluster::{TestCluster, TestNode, retry};
 use super::replication::purge_past;
 use super::support;
-use crate::network::{convert, peers};
+use crate::cluster::seeding::SeedFrom;
+use crate::cluster::seeding::archive::SeedArchive;
+use crate::consensus::{Consensus, Leadership};
 use crate::options::NodeConfig;
-use crate::seam::{Consensus, Leadership};
-use crate::seeding::SeedFrom;
-use crate::seeding::archive::SeedArchive;
-use crate::types::RaftVote;
+use crate::raft::peers;
+use crate::types::{RaftVote, convert};
 
 /// Slow enough that a seeding of [`filled`] takes seconds, so that things can happen meanwhile.
 const SLOW: u64 = 8 << 20;

@@ -22,10 +22,10 @@ use tempfile::TempDir;
 use tokio::sync::{oneshot, watch};
 
 use super::support;
-use crate::log_reader::LogReader;
-use crate::log_store::{Early, LogStore, SwitchGate};
-use crate::network::convert::to_log_id;
-use crate::state_machine::{Declaration, StateMachine, StopReason, Ticket, meta_of};
+use crate::raft::log_reader::LogReader;
+use crate::raft::log_store::{Early, LogStore, SwitchGate};
+use crate::raft::state_machine::{Declaration, StateMachine, StopReason, Ticket, meta_of};
+use crate::types::convert::to_log_id;
 use crate::types::{Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Appends blanks at [from, to) and waits until they are durable.
@@ -162,7 +162,7 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
             receiver.feed(chunk).map_err(io::Error::other)?;
         }
         let verified = receiver.verify().map_err(io::Error::other)?;
-        let seeded = crate::seeding::Seeded { verified, meta: meta.clone(), bytes: 0 };
+        let seeded = crate::cluster::seeding::Seeded { verified, meta: meta.clone(), bytes: 0 };
         self.inner.install_snapshot(meta, Ticket::Seeded(Box::new(seeded))).await
     }
 

@@ -6,8 +6,8 @@ use calamus_proto::raft::v1::raft_client::RaftClient;
 
 use super::cluster::{TestNode, retry};
 use super::support::CLUSTER;
-use crate::network::convert;
 use crate::options::NodeConfig;
+use crate::types::convert;
 
 const VOTER: u64 = 101;
 const CANDIDATES: [u64; 2] = [201, 202];

@@ -1,0 +1,10 @@
+pub(crate) mod discovery;
+pub mod failover;
+pub(crate) mod handover;
+pub(crate) mod introduce;
+pub(crate) mod leadership;
+pub mod membership;
+pub(crate) mod repair;
+pub mod seeding;
+pub(crate) mod trimming;
+pub(crate) mod watchdog;

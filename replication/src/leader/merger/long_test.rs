@@ -1,0 +1,80 @@
+//! Transactions that look short and take long, because of the values that they meet.
+
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use bytes::Bytes;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{Put, TxnRequest};
+use tokio::sync::oneshot;
+
+use super::inbox::{Inbox, Waiting};
+use super::stage::Pace;
+use super::stats::Counters;
+use super::test_consensus::TestConsensus;
+use super::worker::Worker;
+use super::{Answer, MergerOptions};
+use crate::leader::execute::validate;
+use crate::test_requests::{bytes, delete, get, op, put, txn};
+
+/// A merger's task that the test polls.
+struct Rig {
+    consensus: Arc<TestConsensus>,
+    inbox: Arc<Inbox>,
+    worker: Worker,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let (consensus, inbox) = (TestConsensus::with_segments(32 << 20), Arc::new(Inbox::new(1 << 20)));
+        let (engine, counters) = (consensus.engine.clone(), Arc::<Counters>::default());
+        let worker = Worker::new(engine, consensus.clone(), MergerOptions::default(), inbox.clone(), counters);
+        Self { consensus, inbox, worker }
+    }
+
+    /// Runs a transaction; its answer, and whether a thread for long work had to run a batch.
+    async fn run(&mut self, request: TxnRequest) -> (Answer, bool) {
+        let bytes = validate(&request, &self.worker.options.limits).unwrap();
+        assert!(self.inbox.try_reserve(bytes));
+        let (reply, mut answer) = oneshot::channel();
+        assert!(self.inbox.push(Waiting { request, term: None, bytes, reply }).is_ok());
+        let (mut cx, mut was_long) = (Context::from_waker(Waker::noop()), false);
+        for _ in 0..1000 {
+            while self.worker.advance(&mut cx) {}
+            if let Some(term) = self.worker.long_batch() {
+                was_long = true;
+                self.worker.stage_batch(term, Pace::MayTakeLong);
+            }
+            self.consensus.apply(usize::MAX);
+            tokio::task::yield_now().await;
+            if let Ok(answer) = answer.try_recv() {
+                return (answer, was_long);
+            }
+        }
+        panic!("no answer");
+    }
+}
+
+#[tokio::test]
+async fn what_turns_out_to_take_long_runs_on_a_thread_for_that() {
+    let mut rig = Rig::new();
+    let long = |key: &str| {
+        let value = Bytes::from(vec![7; 6_000_000]);
+        txn(vec![op(Kind::Put(Put { tree: "t".to_owned(), key: bytes(key), value, tree_must_exist: false }))])
+    };
+    for (request, expected) in [
+        (long("a"), true),
+        (long("b"), true),
+        (txn(vec![put("t", "c", "v")]), false),
+        (txn(vec![get("t", "c")]), false),
+        (txn(vec![get("t", "a")]), true),
+        (txn(vec![delete("t", "a")]), true),
+        (txn(vec![put("t", "b", "short now")]), true),
+        (txn(vec![delete("t", "b")]), false),
+    ] {
+        let (answer, was_long) = rig.run(request).await;
+        let response = answer.unwrap();
+        assert_eq!((response.results.len(), was_long), (1, expected), "{:?}", response.txn_id);
+    }
+    assert_eq!(rig.consensus.engine.read().txn_id().0, 6, "nothing ran twice");
+}
