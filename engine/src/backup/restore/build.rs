@@ -141,7 +141,7 @@ impl Building<'_> {
             self.track.state = before;
             return Ok(true);
         }
-        let put = self.replay.put(&record, frame.payload().bytes(), &self.options.engine.faults);
+        let put = self.replay.put(&record, frame.payload().bytes(), &self.options.engine.fail_points);
         put.map_err(|error| match error {
             PutError::Storage(error) => RestoreError::from(error),
             PutError::Record(error) => {
