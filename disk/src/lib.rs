@@ -16,6 +16,7 @@ mod fail_points;
 mod file_system;
 pub mod ids;
 mod in_front;
+pub mod le;
 mod losing;
 mod map_fault;
 mod overlay;
