@@ -20,6 +20,7 @@ pub mod le;
 mod losing;
 mod map_fault;
 mod overlay;
+mod rate;
 mod raw;
 mod real;
 pub mod sim;
@@ -42,6 +43,7 @@ pub use fail_points::FailPoints;
 pub use file_system::{belongs_to_file_system, file_system_limits};
 pub use in_front::{DiskInFront, FileInFront};
 pub use losing::LosingDisk;
+pub use rate::RateLimiter;
 pub use real::RealDisk;
 pub use sim::{CrashChoice, Fault, SimDisk, Trouble};
 
