@@ -25,6 +25,7 @@ use calamus_disk::ids::PageNumber;
 
 use super::Batch;
 use super::error::BatchError;
+use crate::tree::alloc::Compaction;
 use crate::tree::btree::{self, Cursor, SettleLimits, SettlePlace};
 use crate::tree::page::PAGE_BYTES;
 
@@ -36,26 +37,6 @@ const LEAVES: usize = 4;
 const MAX_CREDIT: u32 = 1200;
 /// What moving a page may take in the record, in bytes: its new place, and diffs of what points to it and of two bitmaps.
 const RECORD_BYTES_PER_MOVE: usize = 4 * (PAGE_BYTES + 512);
-
-/// Where the walk stands.
-#[derive(Debug, Default)]
-pub(crate) struct Compaction {
-    /// The tree; the empty name is that of the tree of trees.
-    tree: String,
-    /// The leaf that is next.
-    place: SettlePlace,
-    /// How many pages may be moved.
-    credit: u32,
-    /// It met damage.
-    given_up: bool,
-}
-
-impl Compaction {
-    fn start_over(&mut self) {
-        self.tree.clear();
-        self.place = SettlePlace::default();
-    }
-}
 
 impl Batch {
     /// Moves some pages from the end of the file, if it has too many free ones.
@@ -109,7 +90,7 @@ impl Batch {
                 Some(place) => walk.place = place,
                 None => {
                     let Some(next) = self.tree_behind(&walk.tree)? else {
-                        walk.start_over();
+                        (walk.tree, walk.place) = Default::default();
                         return Ok(());
                     };
                     walk.tree = next;

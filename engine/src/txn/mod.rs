@@ -34,8 +34,9 @@ mod write_cursor_test;
 
 #[doc(hidden)]
 pub use crate::store::{ops, record};
+#[allow(unused_imports)]
+pub(crate) use crate::tree::alloc::Compaction;
 pub use batch::{Batch, PAGES_PER_RECORD};
-pub(crate) use compact::Compaction;
 pub use drop::DropProgress;
 pub use error::BatchError;
 pub use names::MAX_NAMES;

@@ -22,7 +22,7 @@ mod bitmap;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
-use crate::tree::btree::{PageRef, PageSource, ReadError};
+use crate::tree::btree::{PageRef, PageSource, ReadError, SettlePlace};
 use crate::tree::page::{PAGE_BYTES, Page, PageKind};
 
 use bitmap::{Group, Search};
@@ -39,6 +39,19 @@ pub trait BitmapPages {
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
     /// A page of zeros that becomes a bitmap page; the file grows to have it.
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
+}
+
+/// The progress of incremental compaction (`txn/compact.rs`), which the store keeps between batches.
+#[derive(Debug, Default)]
+pub(crate) struct Compaction {
+    /// The current tree. The empty name means the tree of trees.
+    pub(crate) tree: String,
+    /// The next leaf to visit.
+    pub(crate) place: SettlePlace,
+    /// The number of pages that may be moved.
+    pub(crate) credit: u32,
+    /// Compaction found damage, and is disabled until the database is reopened.
+    pub(crate) given_up: bool,
 }
 
 /// How many lengths of runs a summary tells apart: at least 1, 2, 4, ... 128 pages.
