@@ -1,8 +1,30 @@
 //! What a consensus layer needs from the engine.
+//!
+//! The consensus layer drives an [`Engine`]. It seals batches into records ([`Staged`]), appends them as [`Frame`]s, and
+//! applies the frames once they are committed. [`seed`] copies a whole database to a new node. [`feed`] and
+//! [`JournalTail`] read committed changes.
 
 pub mod feed;
 pub mod seed;
 
-pub use crate::journal::LogEnd;
 #[doc(hidden)]
 pub use calamus_disk::FailPoints;
+#[doc(inline)]
+pub use {
+    crate::engine::recovery::Damage as DirectoryDamage,
+    crate::engine::scrub::{RepairError, ScrubReport, ScrubStatus},
+    crate::engine::{CheckpointReport, Engine, EngineStatus, LogState, RecoveryReport, Vote},
+    crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},
+    crate::journal::frame::{CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload},
+    crate::journal::{Done, JournalMode, JournalOptions, LogEnd},
+    crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions, patience::Shortage},
+    crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy},
+    crate::store::ops::{OperationKind, OperationView, ValueAt},
+    crate::store::record::{PageDiff, Record, RecordError, RecordHeader},
+    crate::store::{Applied, AppliedState, ApplyError, BatchId, Published, StagedState},
+    crate::store::{meta::NodeIdentity, slots::SlotDamage, versions::ReaderInfo},
+    crate::txn::Staged,
+    calamus_disk::ids::{ClusterId, DatabaseId, Digest, Generation, PageNumber, RaftId, Timeline},
+    calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term},
+    calamus_disk::{BLOCK_BYTES, DiskFile, FileMap, OpenMode, RateLimiter},
+};

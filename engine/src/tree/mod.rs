@@ -7,3 +7,8 @@ pub mod alloc;
 pub mod btree;
 pub mod page;
 pub(crate) mod raw;
+
+#[doc(inline)]
+pub use btree::multi::{Keys, ValuesCursor};
+#[doc(inline)]
+pub use btree::{Chunks, Range, ValueChunk};
