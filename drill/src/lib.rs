@@ -23,13 +23,10 @@ pub mod checker;
 pub mod documents;
 pub mod history;
 pub mod load;
-pub mod ports;
-pub mod process;
-pub mod proxy;
 pub mod report;
 pub mod rival;
 pub mod scenario;
-pub mod scratch;
 pub mod timeline;
-pub mod trouble;
 pub mod verdict;
+
+pub use calamus_harness::{cluster as scratch, error as trouble, ports, process, proxy};

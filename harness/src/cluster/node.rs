@@ -9,10 +9,10 @@ use calamus_proto::v1::{NodeStatus, StatusRequest};
 use rustix::process::Signal;
 use tonic::transport::{Channel, Endpoint};
 
-use super::door::{DiskTrouble, Door};
+use super::disk::{DiskTrouble, Door};
+use crate::error::Trouble;
 use crate::ports::free_address;
 use crate::process::Process;
-use crate::trouble::Trouble;
 
 /// How long a question to one node may take: a frozen one must not hold up the others.
 const ASK: Duration = Duration::from_millis(800);

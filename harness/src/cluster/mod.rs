@@ -11,8 +11,8 @@
 //! about syncs, because the kernel keeps what a killed process wrote. Dropping a cluster kills its nodes.
 
 mod close;
-pub mod compare;
-mod door;
+pub use crate::compare;
+mod disk;
 mod node;
 
 use std::path::{Path, PathBuf};
@@ -23,12 +23,12 @@ use calamus_proto::v1::{NodeStatus, Role};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-pub use door::DiskTrouble;
+pub use disk::DiskTrouble;
 pub use node::Node;
 
+use crate::error::Trouble;
 use crate::process::tail;
 use crate::proxy::{AtHeal, ProxyMesh};
-use crate::trouble::Trouble;
 
 /// Between two questions to a cluster.
 const PAUSE: Duration = Duration::from_millis(10);

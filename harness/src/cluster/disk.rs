@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use crate::trouble::Trouble;
+use crate::error::Trouble;
 
 /// What goes wrong on a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use calamus_proto::v1::{Consistency, Entry, FreezeRequest, ScanRequest};
 use rustix::process::Signal;
 
 use super::{LIMIT, Node, Scratch, compare};
-use crate::trouble::Trouble;
+use crate::error::Trouble;
 
 impl Scratch {
     /// Stops writes and waits until all nodes have applied the same. Returns the applied index and digest.
