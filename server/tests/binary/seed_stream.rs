@@ -1,9 +1,8 @@
 //! `Backup.Stream` of a real node: its pages are the data file's, its frames the journal's.
 
-mod common;
-
 use std::collections::BTreeMap;
 
+use crate::common::{Node, run, stderr};
 use bytes::Bytes;
 use calamus_engine::page::PAGE_BYTES;
 use calamus_engine::{CHAIN_START, Frame, FrameHeader, FrameKind};
@@ -11,7 +10,6 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::backup_stream_chunk::Chunk;
 use calamus_proto::v1::{BackupStreamEnd, BackupStreamRequest};
-use common::{Node, run, stderr};
 use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
@@ -108,7 +106,7 @@ async fn frames_to_come_are_followed_and_what_makes_no_sense_is_refused() {
     let follow = BackupStreamRequest { from_index: Some(0), follow: true, bytes_per_second: 0 };
     let mut stream = client.stream(follow).await.unwrap().into_inner();
     put(&node, "a", "a value that can be found");
-    let limit = tokio::time::Instant::now() + common::LIMIT;
+    let limit = tokio::time::Instant::now() + crate::common::LIMIT;
     let mut found = false;
     while !found {
         let message = tokio::time::timeout_at(limit, stream.message()).await.expect("it comes in time");

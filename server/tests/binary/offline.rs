@@ -1,12 +1,10 @@
 //! `check`, `journal` and `salvage` on directories as they were left, sound and damaged.
 
-mod common;
-
 use std::fs;
 use std::path::Path;
 
+use crate::common::{content, run, stderr};
 use calamus_engine::Database;
-use common::{content, run, stderr};
 use serde_json::Value;
 
 /// A database of two trees, with long values, closed.

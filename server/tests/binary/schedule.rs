@@ -3,12 +3,11 @@
 
 #[cfg(target_os = "linux")]
 mod clocks;
-mod common;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use common::{LIMIT, Node, run, stderr, wait_for};
+use crate::common::{LIMIT, Node, run, stderr, wait_for};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;

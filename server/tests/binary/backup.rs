@@ -1,14 +1,11 @@
 //! Backups by real processes: made by a node, looked after without one, and restored into a directory that leads a new cluster.
 
-mod common;
-mod s3;
-
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use common::{Node, Process, calamus, content, run, stderr, wait_for};
+use crate::common::{Node, Process, calamus, content, run, stderr, wait_for};
+use crate::s3::{BUCKET, S3Server};
 use rustix::process::Signal;
-use s3::{BUCKET, S3Server};
 use serde_json::Value;
 
 const DONE: Option<i32> = Some(0);

@@ -1,12 +1,9 @@
 //! One node as a real process: put, get, scan, limits, health, reflection, and starting again after an end in order and
 //! after kill -9.
 
-mod common;
-mod machine;
-mod notices;
-
 use std::path::Path;
 
+use crate::common::{Node, calamus, run, stderr, wait_for};
 use bytes::Bytes;
 use calamus_proto::v1::error_detail::OutcomeClass;
 use calamus_proto::v1::kv_client::KvClient;
@@ -16,7 +13,6 @@ use calamus_proto::v1::{
     TxnResponse,
 };
 use calamus_proto::{ERROR_DETAIL_METADATA, MAX_MESSAGE_BYTES};
-use common::{Node, calamus, run, stderr, wait_for};
 use prost::Message;
 use rustix::process::Signal;
 use tonic::transport::Channel;

@@ -1,12 +1,11 @@
 //! Backups in a bucket: a real S3-compatible server over HTTP, with answers that fail and connections that break.
 
-mod s3;
-
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::s3::{BUCKET, S3Server, Wrong};
 use calamus_engine::backup::{
     BackupOptions, BackupProgress, BackupStore, Backups, DirectoryStore, NewNode, RestoreOptions, StoreError,
 };
@@ -16,7 +15,6 @@ use calamus_engine::{Database, EngineOptions};
 use calamus_server::backup::object::{BucketStore, PIECE_BYTES, Patience};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
-use s3::{BUCKET, S3Server, Wrong};
 
 const QUICK: Patience = Patience { retries: 8, first_wait: Duration::from_millis(1) };
 

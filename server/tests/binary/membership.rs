@@ -1,13 +1,11 @@
 //! Growing and shrinking a cluster from the command line, with real processes.
 
-mod common;
-
+use crate::common::{Node, Process, content, run, stderr, wait_for};
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::{CLUSTER_METADATA, ERROR_DETAIL_METADATA, v1};
-use common::{Node, Process, content, run, stderr, wait_for};
 use prost::Message;
 use rustix::process::Signal;
 use serde_json::Value;

@@ -1,7 +1,5 @@
 //! Real processes of the binary, each ended with its test.
 
-#![allow(dead_code, reason = "every test file uses a part of it")]
-
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};

@@ -1,10 +1,8 @@
 //! A drill that is told to end leaves nothing behind: no process that stands still, none that runs, no directory.
 
-mod common;
-
 use std::path::Path;
 
-use common::{Node, Process, is_alive, run, wait_for};
+use crate::common::{Node, Process, is_alive, run, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -36,7 +34,7 @@ fn a_node_that_stands_still_goes_on_when_its_drill_is_told_to_end() {
         assert_ne!(state(n2.process.id()), Some('T'), "{signal:?}");
         for tree in ["drill-lists", "drill-registers"] {
             let gone = run(&["scan", tree, "--endpoints", &endpoints]);
-            let text = common::stderr(&gone);
+            let text = crate::common::stderr(&gone);
             assert!(gone.status.code() == Some(4) && text.contains("no tree"), "{tree} is still there: {text}");
         }
     }

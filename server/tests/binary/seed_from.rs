@@ -1,13 +1,10 @@
 //! What a joining node is filled from, as its operator says.
 
-mod common;
-mod s3;
-
 use std::path::{Path, PathBuf};
 
-use common::{Node, Process, run, stderr, wait_for};
+use crate::common::{Node, Process, run, stderr, wait_for};
+use crate::s3::{BUCKET, S3Server};
 use rustix::process::Signal;
-use s3::{BUCKET, S3Server};
 use serde_json::Value;
 
 /// Little journal, so that a node that joins has to be filled.

@@ -3,8 +3,8 @@
 use std::process::Command;
 use std::time::SystemTime;
 
-use super::common::{Node, run, stderr, wait_for};
 use super::{Bed, applied, json, put, status, text};
+use crate::common::{Node, run, stderr, wait_for};
 
 const YEAR: i64 = 365 * 86_400;
 
@@ -12,7 +12,7 @@ impl Bed {
     /// The first node of a cluster, with a clock that [`Self::shift_clock`] sets.
     fn node_with_a_clock(&self, seconds: i64) -> Node {
         let [library, link, dir] = ["shift.so", "shift", "n1"].map(|name| self.temp.path().join(name));
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clocks/shift.c");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/binary/shift_clock.c");
         assert!(
             Command::new("cc").args(["-shared", "-fPIC", "-o", text(&library), source]).status().unwrap().success()
         );

@@ -1,8 +1,6 @@
 //! `calamus cluster` when nodes hang or are not there: other endpoints are asked, and the answer comes in time.
 
-mod common;
-
-use common::{Node, Process, run, wait_for};
+use crate::common::{Node, Process, run, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -1,14 +1,12 @@
 //! The README and the manual do what they say: their commands exist, and their examples run as typed.
 
-mod common;
-
 use std::collections::HashMap;
 use std::fmt::Write;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use common::{Process, calamus, run, wait_for};
+use crate::common::{Process, calamus, run, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -4,8 +4,6 @@
 //! A request goes wrong in one of the ways of [`Wrong`]: before it has done anything, or after it has and only the answer is
 //! lost. Which ones do is drawn from a seed, so that a failure can be had again.
 
-#![allow(dead_code, reason = "every test file uses a part of it")]
-
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,13 +1,12 @@
 //! Starts of a directory that has a past: cut off half-way, moved to another address, copied, meant for a cluster that is
 //! gone.
 
-mod common;
 mod disks;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{Node, Process, run, stderr, wait_for};
+use crate::common::{Node, Process, run, stderr, wait_for};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -234,10 +233,10 @@ fn a_member_with_a_damaged_directory_is_filled_again_and_a_node_alone_changes_no
     let last = Node::spawn(&dirs[0], &[]);
     for dir in &dirs[1..] {
         damage(dir);
-        let before = common::content(dir);
+        let before = crate::common::content(dir);
         let log = refused(dir, &["--join-wait-s", "0"]);
         assert!(log.contains("nothing was changed") && log.contains("quorum"), "{log}");
-        assert!(common::content(dir) == before, "{} was changed", dir.display());
+        assert!(crate::common::content(dir) == before, "{} was changed", dir.display());
     }
     drop(last);
 }

@@ -10,8 +10,8 @@ use calamus_engine::Database;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use super::{DONE, FAILED, members, put, text, three, voters};
 use crate::common::{Node, run, stderr, wait_for};
-use crate::{DONE, FAILED, members, put, text, three, voters};
 
 /// A folder, and a user to whom permissions apply: `nobody` where the tests run as root.
 struct User(TempDir);

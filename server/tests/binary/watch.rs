@@ -1,10 +1,9 @@
 //! Watches of a real node, by the command line and by gRPC.
 
-mod common;
-
 use std::path::Path;
 use std::time::Duration;
 
+use crate::common::{Node, Process, run, stderr, wait_for};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::v1::watch_request::Start;
@@ -12,7 +11,6 @@ use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
     WatchNow, WatchOldest, WatchPosition, WatchRequest, WatchResponse, watch_change::Kind, watch_end,
 };
-use common::{Node, Process, run, stderr, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 use tonic::{Code, Streaming};
@@ -41,7 +39,7 @@ async fn open(node: &Node, request: WatchRequest) -> Result<Streaming<WatchRespo
 }
 
 async fn next(stream: &mut Streaming<WatchResponse>) -> Event {
-    let message = tokio::time::timeout(common::LIMIT, stream.message()).await.expect("it comes in time");
+    let message = tokio::time::timeout(crate::common::LIMIT, stream.message()).await.expect("it comes in time");
     message.expect("no error").expect("no end").event.expect("something")
 }
 
@@ -163,7 +161,7 @@ async fn a_watcher_that_takes_nothing_holds_nothing_and_is_told_so() {
     let mut stream = open(&node, oldest.clone()).await.unwrap();
     let Event::Begin(_) = next(&mut stream).await else { panic!("the first word is the position") };
     let file = write_large_values(temp.path());
-    let limit = std::time::Instant::now() + common::LIMIT;
+    let limit = std::time::Instant::now() + crate::common::LIMIT;
     loop {
         let output = run(&["load", file.to_str().unwrap(), "--tree", "t", "--key", "id", "--endpoints", &node.address]);
         assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));

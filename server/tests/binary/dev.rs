@@ -1,13 +1,11 @@
 //! `calamus dev`: three nodes, a kill, a restart by hand, an end in order, equal files, and no process left over.
 
-mod common;
-
 use std::path::Path;
 
+use crate::common::{Process, calamus, is_alive, run, stderr, wait_for};
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Operation, Put, TxnRequest};
-use common::{Process, calamus, is_alive, run, stderr, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -94,7 +92,7 @@ fn kill(pid: u32, signal: Signal) {
 /// Puts through the node at `address`, trying on while there is no leader.
 async fn put(address: &str, key: &str) {
     let mut last = None;
-    let until = std::time::Instant::now() + common::LIMIT;
+    let until = std::time::Instant::now() + crate::common::LIMIT;
     while std::time::Instant::now() < until {
         if let Ok(mut client) = KvClient::connect(format!("http://{address}")).await {
             let (tree, key, value) = ("t".to_owned(), key.to_owned().into(), vec![5; 2000].into());
@@ -257,7 +255,7 @@ async fn a_node_without_a_quorum_is_not_healthy_until_there_is_one_again() {
     let mut watched = client.watch(of("calamus.v1.Kv")).await.unwrap().into_inner();
     let mut until = async |wanted| {
         let seen = async { while watched.message().await.unwrap().expect("the watch goes on").status() != wanted {} };
-        tokio::time::timeout(common::LIMIT, seen).await.expect("the health changes");
+        tokio::time::timeout(crate::common::LIMIT, seen).await.expect("the health changes");
     };
     until(Serving).await;
     for (node, name) in [(1, "n2"), (2, "n3")] {

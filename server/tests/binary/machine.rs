@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::common::{self, Node, Process, calamus, run, stderr, wait_for};
+use crate::common::{Node, Process, calamus, run, stderr, wait_for};
 
 const NEW: [&str; 6] = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--dir"];
 
@@ -111,7 +111,7 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
     has(&node, "before");
     put(&node, "after");
     assert_eq!(node.process.end(Signal::TERM).code(), Some(0), "{}", node.process.read_log());
-    assert!(common::run(&["check", dir.to_str().unwrap()]).status.success());
+    assert!(run(&["check", dir.to_str().unwrap()]).status.success());
 }
 
 #[test]

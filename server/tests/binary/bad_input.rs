@@ -1,15 +1,13 @@
 //! What a malformed command line, a wrong directory or a taken port gets: an error that names it and says what to do,
 //! the documented exit code, and nothing changed.
 
-mod common;
-
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
 
-use common::{Node, calamus, content, run, stderr};
+use crate::common::{Node, calamus, content, run, stderr};
 use rustix::process::Signal;
 
 const DONE: i32 = 0;
