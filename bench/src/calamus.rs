@@ -4,18 +4,19 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use calamus_client::{Client, Options, Txn};
+use calamus_harness::serve::SERVE;
+use calamus_harness::{Cluster, LIMIT, Plan};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Consistency, GetRequest, NodeStatus, Operation, Put, Role, TxnRequest};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::process::{Process, free_ports};
 use crate::workload::Target;
 
 /// Connections to the leader that puts share.
@@ -25,64 +26,33 @@ pub const NODE_CONNECTIONS: usize = 2;
 
 /// What is written to.
 pub const TREE: &str = "bench";
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running cluster.
 pub struct Calamus {
-    pub processes: Vec<Process>,
-    binary: PathBuf,
+    pub cluster: Cluster,
     client: Client,
     connections: RwLock<Arc<Connections>>,
 }
 
-struct Connections {
-    leader: Vec<Channel>,
-    all: Vec<Channel>,
+/// The connections that a load uses. etcd gets the same number.
+#[derive(Default)]
+pub struct Connections {
+    pub leader: Vec<Channel>,
+    pub all: Vec<Channel>,
 }
 
 impl Calamus {
     /// Starts so many nodes and waits until all have a vote.
     pub async fn start(binary: &Path, dir: &Path, nodes: usize) -> anyhow::Result<Calamus> {
-        let ports = free_ports(nodes)?;
-        let address = |node: usize| format!("127.0.0.1:{}", ports[node]);
-        let mut processes = Vec::new();
-        for node in 0..nodes {
-            let name = format!("n{}", node + 1);
-            let node_dir = dir.join(&name);
-            let mut command = serve(binary, &node_dir);
-            command.args(["--name", &name, "--listen", &address(node)]);
-            match node {
-                0 => command.arg("--bootstrap"),
-                _ => command.args(["--join", &address(0)]),
-            };
-            processes.push(Process::start(&name, &node_dir, &address(node), command)?);
-            if node == 0 {
-                wait_for(&mut processes, &address(0), 1).await?;
-            }
-        }
-        let statuses = wait_for(&mut processes, &address(0), nodes).await?;
-        ensure!(statuses.iter().any(|status| status.role() == Role::Leader), "no node leads");
-        let client = Client::connect((0..nodes).map(address), Options::default()).await?;
-        let connections = RwLock::new(Arc::new(Connections { leader: Vec::new(), all: Vec::new() }));
-        let calamus = Calamus { processes, binary: binary.to_owned(), client, connections };
+        // Measure on real disks with the default settings, unless the caller's environment overrides them.
+        let environment = std::env::vars().filter(|(name, _)| name.starts_with("CALAMUS_")).collect();
+        let plan = Plan { nodes, environment, within: Some(dir.to_owned()), ..Plan::new(binary, SERVE) };
+        let mut cluster = Cluster::new(plan)?;
+        cluster.form().await?;
+        let client = cluster.client(Options::default()).await?;
+        let calamus = Calamus { cluster, client, connections: RwLock::default() };
         calamus.refresh().await?;
         Ok(calamus)
-    }
-
-    /// Starts an ended node again on its directory; it begins a checkpoint when this much journal lies above the last one.
-    pub fn start_again(&mut self, name: &str, dir: &Path, address: &str, checkpoint_mib: u64) -> anyhow::Result<()> {
-        let mut command = serve(&self.binary, dir);
-        // Page versions in memory start checkpoints too.
-        let mib = checkpoint_mib.to_string();
-        command.args(["--checkpoint-mib", &mib, "--versions-mib", &mib]);
-        self.processes.push(Process::start(name, dir, address, command)?);
-        Ok(())
-    }
-
-    /// Takes a node out of those that run.
-    pub fn take(&mut self, name: &str) -> anyhow::Result<Process> {
-        let at = self.processes.iter().position(|process| process.name == name).context("no node of that name")?;
-        Ok(self.processes.remove(at))
     }
 
     /// Finds the leader and connects.
@@ -118,7 +88,7 @@ impl Calamus {
 
     /// Puts a value and comes back when it is committed, whatever happens to leaders meanwhile. Not for measurements.
     pub async fn store(&self, key: Bytes, value: Bytes) -> anyhow::Result<()> {
-        let txn = Txn::new().put(TREE, key, value).idempotent().deadline(START_TIMEOUT);
+        let txn = Txn::new().put(TREE, key, value).idempotent().deadline(LIMIT);
         self.client.txn(txn).await?;
         Ok(())
     }
@@ -132,40 +102,6 @@ impl Calamus {
     fn connections(&self) -> Arc<Connections> {
         self.connections.read().expect("no panic while held").clone()
     }
-}
-
-fn serve(binary: &Path, dir: &Path) -> Command {
-    let mut command = Command::new(binary);
-    command.arg("serve").arg("--dir").arg(dir);
-    command
-}
-
-/// Waits until so many nodes have a vote and see the same leader.
-async fn wait_for(processes: &mut [Process], address: &str, voters: usize) -> anyhow::Result<Vec<NodeStatus>> {
-    let begun = Instant::now();
-    let mut last = "no answer yet".to_owned();
-    while begun.elapsed() < START_TIMEOUT {
-        processes.iter_mut().try_for_each(Process::check)?;
-        let options = Options { deadline: Duration::from_secs(1), ..Options::default() };
-        match Client::connect([address], options).await {
-            Ok(client) => match client.cluster().status(true).await {
-                Ok(status) => {
-                    let members = status.members;
-                    let ready = members.iter().filter(|member| member.voter && !member.leader.is_empty()).count();
-                    if ready == voters && members.len() == voters {
-                        return Ok(members);
-                    }
-                    last = format!("{ready} of {voters} nodes have a vote and a leader");
-                }
-                Err(error) => last = error.to_string(),
-            },
-            Err(error) => last = error.to_string(),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let logs: Vec<String> =
-        processes.iter().map(|process| format!("{}:\n{}", process.name, process.log_end())).collect();
-    bail!("{last} after {START_TIMEOUT:?}\n{}", logs.join("\n"))
 }
 
 /// Connections with the flow-control windows that the client crate uses as well; the rival's get the same.

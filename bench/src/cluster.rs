@@ -7,11 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use calamus_harness::Node;
+use calamus_harness::process::{Process, tail};
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
 use crate::etcd::{self, Etcd};
-use crate::process::{Process, Usage, disk_usage, rss_anon, usage};
+use crate::process::{Usage, disk_usage, rss_anon, usage};
 use crate::report::{Line, Report};
 use crate::workload::{Measured, Target, WORKLOADS, Workload};
 
@@ -59,10 +61,10 @@ struct Memory {
 }
 
 impl Memory {
-    fn watch(processes: &[Process]) -> Memory {
+    fn watch(nodes: &[Node]) -> Memory {
         let most = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
         let stop = Arc::new(AtomicBool::new(false));
-        let pids: Vec<u32> = processes.iter().map(Process::pid).collect();
+        let pids: Vec<u32> = nodes.iter().filter_map(Node::process).map(Process::id).collect();
         let (shared, stopped) = (most.clone(), stop.clone());
         let sampler = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
@@ -96,7 +98,7 @@ impl Drop for Memory {
 
 /// What the two systems have in common beyond the load.
 trait Cluster: Target {
-    fn processes(&self) -> &[Process];
+    fn nodes(&self) -> &[Node];
     /// Connects to whoever leads now.
     async fn reconnect(&self) -> anyhow::Result<()>;
     /// Checkpoints that nodes finished since they began, all together, if the system has such a thing.
@@ -106,8 +108,8 @@ trait Cluster: Target {
 }
 
 impl Cluster for Calamus {
-    fn processes(&self) -> &[Process] {
-        &self.processes
+    fn nodes(&self) -> &[Node] {
+        self.cluster.nodes()
     }
     async fn reconnect(&self) -> anyhow::Result<()> {
         self.refresh().await
@@ -121,8 +123,8 @@ impl Cluster for Calamus {
 }
 
 impl Cluster for Etcd {
-    fn processes(&self) -> &[Process] {
-        &self.processes
+    fn nodes(&self) -> &[Node] {
+        &self.cluster.members
     }
     async fn reconnect(&self) -> anyhow::Result<()> {
         self.refresh().await
@@ -137,30 +139,30 @@ impl Cluster for Etcd {
 
 impl<T: Cluster> Subject<T> {
     fn new(name: &'static str, target: T, file_kind: fn(&Path) -> String) -> Subject<T> {
-        let memory = Memory::watch(target.processes());
+        let memory = Memory::watch(target.nodes());
         Subject { name, target: Arc::new(target), file_kind, memory }
     }
 
     fn usages(&self) -> anyhow::Result<Vec<Usage>> {
-        self.target.processes().iter().map(|process| usage(process.pid())).collect()
+        self.target.nodes().iter().map(|node| usage(node.running()?.id())).collect()
     }
 
     /// Errors are no measurement: what the nodes say of them is shown, as their logs go with their folder.
     fn complain(&self, measured: &Measured) {
         let first = measured.first_error.as_deref().unwrap_or_default();
         eprintln!("{}: {} errors, the first: {first}", self.name, measured.errors);
-        for process in self.target.processes() {
-            let log = process.log_end();
+        for node in self.target.nodes() {
+            let log = tail(node.log());
             let worse: Vec<&str> = log.lines().filter(|line| !line.contains(" INFO ")).collect();
-            eprintln!("--- {} ---\n{}", process.name, worse.join("\n"));
+            eprintln!("--- {} ---\n{}", node.name(), worse.join("\n"));
         }
     }
 
     /// Space by kind of file, of all nodes.
     fn files(&self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();
-        for process in self.target.processes() {
-            for (kind, bytes) in disk_usage(&process.dir, self.file_kind) {
+        for node in self.target.nodes() {
+            for (kind, bytes) in disk_usage(node.directory(), self.file_kind) {
                 *all.entry(kind).or_default() += bytes;
             }
         }

@@ -101,7 +101,7 @@ struct Watchers {
 impl Watchers {
     async fn begin(calamus: &Calamus, count: usize) -> anyhow::Result<Watchers> {
         let options = Options { read_from: ReadFrom::Spread, ..Options::default() };
-        let client = Client::connect(calamus.processes.iter().map(|process| process.address.clone()), options).await?;
+        let client = Client::connect(calamus.cluster.addresses(), options).await?;
         let positions: Arc<[AtomicU64]> = (0..count).map(|_| AtomicU64::new(0)).collect();
         let events = Arc::new(AtomicU64::new(0));
         let mut running = JoinSet::new();

@@ -13,7 +13,7 @@
 //! workload   what is put and read, by how many: one program for every system
 //! calamus    three `calamus serve` processes and how they are spoken to
 //! etcd       three etcd processes and how they are spoken to
-//! process    child processes, and what the kernel says of them
+//! process    what the kernel reports about a process
 //! report     lines, ratios, marks
 //! ```
 
@@ -126,11 +126,13 @@ fn main() -> anyhow::Result<()> {
 fn until_ended(run: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
-        let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+        use tokio::signal::unix::{SignalKind, signal};
+        let (mut terminate, mut hang_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
         tokio::select! {
             done = run => done,
             _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
             _ = terminate.recv() => anyhow::bail!("terminated"),
+            _ = hang_up.recv() => anyhow::bail!("the terminal was closed"),
         }
     })
 }

@@ -1,97 +1,14 @@
-//! Child processes, and what the kernel says of them. A child is killed and waited for when its handle is dropped.
+//! The CPU time, memory and disk space that a process uses, according to the kernel.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::net::TcpListener;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
 
-use anyhow::{Context, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::Context;
 
 /// The unit of CPU times in /proc on Linux.
 const TICKS_A_SECOND: f64 = 100.0;
-
-/// A node of a system under test.
-#[derive(Debug)]
-pub struct Process {
-    pub name: String,
-    pub dir: PathBuf,
-    pub address: String,
-    child: Child,
-    log: PathBuf,
-}
-
-impl Process {
-    /// Starts a program; what it says goes to a file beside its directory.
-    pub fn start(name: &str, dir: &Path, address: &str, mut command: Command) -> anyhow::Result<Process> {
-        let log = dir.with_extension("log");
-        let out = File::options().create(true).append(true).open(&log)?;
-        command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out);
-        let child = command.spawn().with_context(|| format!("cannot start {:?}", command.get_program()))?;
-        let (name, dir, address) = (name.to_owned(), dir.to_owned(), address.to_owned());
-        Ok(Process { name, dir, address, child, log })
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// An error with the end of its log if it has ended.
-    pub fn check(&mut self) -> anyhow::Result<()> {
-        match self.child.try_wait()? {
-            None => Ok(()),
-            Some(status) => bail!("{} ended ({status}); the end of its log:\n{}", self.name, self.log_end()),
-        }
-    }
-
-    pub fn log_end(&self) -> String {
-        let bytes = fs::read(&self.log).unwrap_or_default();
-        String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(3000)..]).into_owned()
-    }
-
-    /// Asks it to end, and waits; how it ended and after how long.
-    pub fn terminate(mut self, wait: Duration) -> anyhow::Result<(ExitStatus, Duration)> {
-        self.end(wait)
-    }
-
-    /// The same, where its name and directory are needed afterwards.
-    pub fn end(&mut self, wait: Duration) -> anyhow::Result<(ExitStatus, Duration)> {
-        self.signal(Signal::TERM)?;
-        let begun = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok((status, begun.elapsed()));
-            }
-            if begun.elapsed() > wait {
-                bail!("{} did not end within {wait:?} of SIGTERM:\n{}", self.name, self.log_end());
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-    }
-
-    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = Pid::from_child(&self.child);
-        kill_process(pid, signal).with_context(|| format!("cannot send {signal:?} to {}", self.name))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// So many ports that are free now.
-pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    // All are held until all are found, so that they differ.
-    let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
-}
 
 /// What a process has used so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -164,17 +81,6 @@ mod tests {
         let own = std::process::id();
         assert!(rss_anon(own).unwrap() > 0);
         usage(own).unwrap();
-    }
-
-    #[test]
-    fn a_child_is_gone_when_its_handle_is() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new("sleep");
-        command.arg("1000");
-        let process = Process::start("s", &dir.path().join("s"), "", command).unwrap();
-        let pid = process.pid();
-        drop(process);
-        assert!(!Path::new(&format!("/proc/{pid}")).exists());
     }
 
     #[test]

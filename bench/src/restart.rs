@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use calamus_harness::Cluster;
 use calamus_proto::v1::{NodeStatus, Role};
 use rustix::process::Signal;
 
@@ -42,24 +43,25 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
     let follower = follower(&calamus).await?;
     settle(&calamus, &follower).await?;
 
-    let cluster = std::sync::Arc::get_mut(&mut calamus).context("nothing is under way")?;
-    let node = cluster.take(&follower)?;
-    let (node_dir, address) = (node.dir.clone(), node.address.clone());
-    let (status, stopping) = node.terminate(BACK_TIMEOUT)?;
-    anyhow::ensure!(status.success(), "{follower} ended with {status} after SIGTERM");
-    let back = start_again(cluster, &follower, &node_dir, &address, NO_CHECKPOINT_MIB).await?;
+    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("nothing is under way")?.cluster;
+    let node = cluster.nodes().iter().position(|node| node.name() == follower).context("no node of that name")?;
+    let began = Instant::now();
+    cluster.terminate(node, Signal::TERM).await?;
+    let stopping = began.elapsed();
+    // Page versions in memory also trigger checkpoints.
+    let flags = ["--checkpoint-mib", "--versions-mib"].map(|flag| format!("{flag}={NO_CHECKPOINT_MIB}"));
+    cluster.node_mut(node).flags = flags.into();
+    let back = start_again(cluster, node).await?;
     print_line("clean restart", args.data_mib, "of data", back, 2.0);
     println!("         the stop before it took {:.2} s", stopping.as_secs_f64());
 
     fill(&calamus, values(args.data_mib), values(args.journal_mib)).await?;
     let checkpointed = checkpointed(&calamus, &follower).await?;
-    let cluster = std::sync::Arc::get_mut(&mut calamus).context("nothing is under way")?;
-    let node = cluster.take(&follower)?;
-    node.signal(Signal::KILL)?;
-    drop(node);
-    let replayed = journal_bytes(&binary, &node_dir, checkpointed + 1)?;
+    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("nothing is under way")?.cluster;
+    cluster.kill(node);
+    let replayed = journal_bytes(&binary, cluster.nodes()[node].directory(), checkpointed + 1)?;
     anyhow::ensure!(replayed >= args.journal_mib << 20, "only {replayed} bytes of journal are left to replay");
-    let back = start_again(cluster, &follower, &node_dir, &address, NO_CHECKPOINT_MIB).await?;
+    let back = start_again(cluster, node).await?;
     print_line("restart after kill -9", replayed >> 20, "of journal to replay", back, 5.0);
     Ok(())
 }
@@ -141,18 +143,12 @@ async fn settle(calamus: &Calamus, name: &str) -> anyhow::Result<()> {
 }
 
 /// Starts a node again; the time until it answers a linearizable get by itself.
-async fn start_again(
-    cluster: &mut Calamus,
-    name: &str,
-    dir: &Path,
-    address: &str,
-    checkpoint_mib: u64,
-) -> anyhow::Result<Duration> {
+async fn start_again(cluster: &mut Cluster, node: usize) -> anyhow::Result<Duration> {
     let begun = Instant::now();
-    cluster.start_again(name, dir, address, checkpoint_mib)?;
+    cluster.restart(node)?;
     let mut last = String::new();
     while begun.elapsed() < BACK_TIMEOUT {
-        match calamus::connect(address, 1).await {
+        match calamus::connect(cluster.nodes()[node].address(), 1).await {
             Ok(channels) => match kv(channels[0].clone()).get(get_request(key(0))).await {
                 Ok(answer) => {
                     let length = answer.into_inner().entry.map(|entry| entry.value.len());
@@ -163,8 +159,8 @@ async fn start_again(
             },
             Err(error) => last = format!("{error:#}"),
         }
-        cluster.processes.iter_mut().try_for_each(crate::process::Process::check)?;
+        cluster.check_running()?;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    bail!("{name} is not back after {BACK_TIMEOUT:?}: {last}")
+    bail!("{} is not back after {BACK_TIMEOUT:?}: {last}", cluster.name(node))
 }

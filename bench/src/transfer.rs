@@ -107,7 +107,7 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
     let dir = args.common.temp_dir()?;
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let calamus = Calamus::start(&binary, dir.path(), 3).await?;
-    let addresses: Vec<String> = calamus.processes.iter().map(|process| process.address.clone()).collect();
+    let addresses = calamus.cluster.addresses();
     let mut clients = Vec::new();
     for _ in 0..CONNECTIONS {
         clients.push(Client::connect(addresses.clone(), Options::default()).await?);

@@ -1,25 +1,22 @@
-//! What tests and the `drill` command put a cluster through, and how it is judged.
+//! Injects faults into a cluster under load, and checks that the cluster keeps its guarantees. `calamus drill` and the
+//! fault tests use this crate. `calamus-harness` runs the processes.
 //!
-//! ```text
-//! documents   documents of 1 KB to 4 MB from a seed
-//! process     child processes that never outlive whoever started them
-//! ports       free ports that stay free
-//! proxy       a TCP proxy whose network can be cut, held, slowed down and reset
-//! scratch     a cluster of real processes, made to be broken
-//! load        clients that note what they are told
-//! timeline    what happened, and when
-//! history     what clients asked for and were told, in real-time order; kept in a file
-//! checker     whether a history can be what a correct database answered
-//! scenario    what is done to a cluster
-//! verdict     what is said of it
-//! report      a page of HTML with a timeline of each scenario
-//! rival       the same kills, done to etcd
-//! ```
+//! Each module uses only those above it:
 //!
-//! Direction: `scenario` uses everything; `load` uses `history` and `timeline`, `checker` uses `history`, `report` and
-//! `verdict` use `timeline`, `scratch` uses `process` and `proxy`; nothing else knows of each other.
+//! | module | job |
+//! | --- | --- |
+//! | [`documents`] | generates documents of 1 KB to 4 MB from a seed |
+//! | [`history`] | records requests and responses in real-time order |
+//! | [`checker`] | decides whether a correct database could have produced a history |
+//! | [`timeline`] | records when responses, faults and role changes happened |
+//! | [`load`] | clients that fill the histories and the timeline |
+//! | [`verdict`] | the result of a scenario |
+//! | [`scenario`] | the fault scripts, and the code that runs them |
+//! | [`report`] | an HTML page with a plot of each scenario |
+//! | [`rival`] | kills etcd leaders in the same way, for comparison |
 
 pub mod checker;
+mod compat;
 pub mod documents;
 pub mod history;
 pub mod load;
@@ -29,4 +26,5 @@ pub mod scenario;
 pub mod timeline;
 pub mod verdict;
 
-pub use calamus_harness::{cluster as scratch, error as trouble, ports, process, proxy};
+#[doc(hidden)]
+pub use compat::*;

@@ -1,4 +1,4 @@
-//! What a drill says of the cluster at its end.
+//! The result of a scenario.
 
 use std::fmt;
 
@@ -6,27 +6,27 @@ use serde::Serialize;
 
 use crate::timeline::{Gap, Recorded};
 
-/// What a check of a history came to.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "judgement", content = "why", rename_all = "snake_case")]
 pub enum Judgement {
-    /// It is as it should be.
+    /// The check passed.
     Good,
-    /// It is not, and here is why.
+    /// The check failed, for this reason.
     Bad(String),
-    /// It could not be found out within the bounds of time and memory. Never counted as good.
+    /// The check ran out of time or memory. This never counts as good.
     Undecided(String),
-    /// It was not looked at, because of this.
+    /// The check did not run, for this reason.
     Skipped(String),
 }
 
 impl Judgement {
-    /// Whether it is as it should be.
+    /// Whether the check passed.
     pub fn is_good(&self) -> bool {
         *self == Judgement::Good
     }
 
-    /// In one word.
+    /// The label for tables.
     pub fn word(&self) -> &'static str {
         match self {
             Judgement::Good => "yes",
@@ -40,80 +40,72 @@ impl Judgement {
 /// The verdict on one scenario.
 #[derive(Clone, Debug, Serialize)]
 pub struct Verdict {
-    /// Its name.
+    /// The scenario's name.
     pub scenario: String,
-    /// What was drawn by chance comes from this.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// How many faults were made.
+    /// The number of injected faults.
     pub faults: usize,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Writes that were certainly not done.
+    /// Writes that certainly had no effect.
     pub refused: u64,
-    /// Writes of which nobody knows.
+    /// Writes with an unknown outcome.
     pub unknown: u64,
-    /// Reads that were answered.
+    /// Successful reads.
     pub reads: u64,
-    /// Acknowledged writes that are not there at the end. Must be 0.
+    /// Acknowledged writes that are missing at the end. Must be 0.
     pub lost: u64,
-    /// Writes that are there more than once. Must be 0.
+    /// Writes that were applied more than once. Must be 0.
     pub doubled: u64,
-    /// Writes that are there although their clients were told that they were not done. Must be 0.
+    /// Writes that were applied although they were reported as not committed. Must be 0.
     pub risen: u64,
-    /// Whether there is one order of all that single keys were asked, as real time went.
+    /// Whether the calls on single keys are linearizable.
     pub registers: Judgement,
-    /// Whether there is one order of all transactions over several keys, as real time went.
+    /// Whether the multi-key transactions are strictly serializable.
     pub transactions: Judgement,
-    /// How long no write was acknowledged, by fault.
+    /// The longest time without an acknowledged write, per fault.
     pub write_gap: Gap,
-    /// How long no read was answered, by fault.
+    /// The longest time without a successful read, per fault.
     pub read_gap: Gap,
-    /// How long it took, by fault, until every node was there again, voted and had caught up.
+    /// The time until every node voted and had caught up again, per fault.
     pub redundancy: Gap,
-    /// Whether the replicas' files are equal to the last byte.
+    /// Whether the replicas' data files are identical.
     pub identical: Judgement,
-    /// What was seen beside, and should not be: a node that ended by itself, say.
+    /// Other failures, such as a node that exited by itself.
     pub findings: Vec<String>,
-    /// What the scenario adds.
+    /// Remarks that do not affect the verdict.
     pub notes: Vec<String>,
-    /// How long all of it took.
+    /// The duration of the scenario.
     pub took_ms: u64,
 }
 
 impl Verdict {
-    /// Whether all is as it should be.
+    /// Whether every check passed.
     pub fn is_good(&self) -> bool {
-        self.lost == 0
-            && self.doubled == 0
-            && self.risen == 0
-            && self.acknowledged > 0
-            && self.reads > 0
-            && self.registers.is_good()
-            && self.transactions.is_good()
-            && (self.identical.is_good() || matches!(self.identical, Judgement::Skipped(_)))
-            && self.findings.is_empty()
+        self.complaints().is_empty() && self.linearizable().is_good()
     }
 
-    /// Whether there is one order of all that was asked.
+    /// The combined result of the two history checks.
     pub fn linearizable(&self) -> &Judgement {
         if self.registers.is_good() { &self.transactions } else { &self.registers }
     }
 
-    /// What is wrong, in words.
+    /// Describes each failed check.
     pub fn complaints(&self) -> Vec<String> {
         let mut all = self.findings.clone();
         for (what, count) in
-            [("lost", self.lost), ("doubled", self.doubled), ("not committed, and there all the same", self.risen)]
+            [("lost", self.lost), ("doubled", self.doubled), ("applied but reported as not committed", self.risen)]
         {
             if count > 0 {
                 all.push(format!("{count} writes are {what}"));
             }
         }
         if self.acknowledged == 0 {
-            all.push("no write was acknowledged: nothing was tried".to_owned());
+            all.push("no write was acknowledged, so the drill proves nothing".to_owned());
         }
         if self.reads == 0 {
-            all.push("no read was answered: the histories say nothing".to_owned());
+            all.push("no read succeeded, so the histories prove nothing".to_owned());
         }
         for (what, judgement) in [
             ("the history of single keys", &self.registers),
@@ -138,13 +130,13 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// A scenario that ran: what is said of it, and what happened.
+/// A completed scenario.
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
-    /// What the scenario is, in words.
+    /// The scenario's description.
     pub about: String,
-    /// What is said of the cluster.
+    /// The result.
     pub verdict: Verdict,
-    /// What happened.
+    /// The recorded events.
     pub timeline: Recorded,
 }

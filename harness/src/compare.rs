@@ -1,40 +1,62 @@
-//! Data files of nodes that stopped at the same entry: they are the same, to the last byte.
+//! Checks and compares the files of stopped nodes. Nodes that stopped at the same entry have identical data files.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
-/// How much is compared at a time, in bytes: a page.
+use crate::process::clean_command;
+use crate::{Context, Error, Result};
+
+/// The engine's page size. A difference is reported by page and offset.
 const PAGE_BYTES: usize = 8 << 10;
 
-/// The first difference between two files, in words; `None` if there is none.
+/// Runs `program check` on each directory, then compares all data files.
 ///
 /// # Errors
-/// When one cannot be read.
-pub fn difference(one: &Path, other: &Path) -> std::io::Result<Option<String>> {
-    let (first, second) = (File::open(one)?, File::open(other)?);
-    let (long, short) = (first.metadata()?.len(), second.metadata()?.len());
-    let (mut left, mut right) = (BufReader::with_capacity(1 << 20, first), BufReader::with_capacity(1 << 20, second));
-    let pages = long.min(short) / PAGE_BYTES as u64;
-    let (mut a, mut b) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
-    for number in 0..pages {
-        left.read_exact(&mut a)?;
-        right.read_exact(&mut b)?;
-        if let Some(offset) = (0..PAGE_BYTES).find(|offset| a[*offset] != b[*offset]) {
-            return Ok(Some(format!(
-                "{} and {} differ in page {number} from byte {offset} on",
-                one.display(),
-                other.display()
-            )));
+/// The first failed check or difference.
+pub fn clean_and_equal(program: &Path, directories: &[PathBuf]) -> Result<()> {
+    for directory in directories {
+        let output = clean_command(program).arg("check").arg(directory).output();
+        let output = output.context(format!("cannot run {} check", program.display()))?;
+        if !output.status.success() {
+            let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+            return Err(Error::new(format!("{} fails the check ({}):\n{report}", directory.display(), output.status)));
         }
     }
-    Ok((long != short).then(|| format!("{} has {long} bytes, {} has {short}", one.display(), other.display())))
+    for pair in directories.windows(2) {
+        if let Some(difference) = difference(&data_file(&pair[0])?, &data_file(&pair[1])?)? {
+            return Err(Error::new(difference));
+        }
+    }
+    Ok(())
 }
 
-/// The data file of a node's directory: of the newest generation that there is.
+/// Describes the first difference between two data files. Returns `None` if they are equal.
 ///
 /// # Errors
-/// When the directory cannot be read, or holds no generation.
+/// If a file cannot be read.
+pub fn difference(one: &Path, other: &Path) -> std::io::Result<Option<String>> {
+    let (first, second) = (File::open(one)?, File::open(other)?);
+    let (length, other_length) = (first.metadata()?.len(), second.metadata()?.len());
+    let (mut left, mut right) = (BufReader::with_capacity(1 << 20, first), BufReader::with_capacity(1 << 20, second));
+    let (one, other, common) = (one.display(), other.display(), length.min(other_length));
+    let (mut a, mut b) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
+    for (number, start) in (0..common).step_by(PAGE_BYTES).enumerate() {
+        let bytes = (common - start).min(PAGE_BYTES as u64) as usize;
+        left.read_exact(&mut a[..bytes])?;
+        right.read_exact(&mut b[..bytes])?;
+        if a != b {
+            let offset = a.iter().zip(&b).take_while(|(a, b)| a == b).count();
+            return Ok(Some(format!("{one} and {other} differ in page {number} from byte {offset} on")));
+        }
+    }
+    Ok((length != other_length).then(|| format!("{one} has {length} bytes, {other} has {other_length}")))
+}
+
+/// Returns the data file of the newest generation in a node's directory.
+///
+/// # Errors
+/// If the directory cannot be read or holds no generation.
 pub fn data_file(directory: &Path) -> std::io::Result<PathBuf> {
     let mut newest = None;
     for entry in std::fs::read_dir(directory)? {

@@ -1,33 +1,41 @@
-//! Why a drill could not go on: not a verdict on the cluster, but on the attempt.
+//! The error type of the harness and of drills.
 
-use std::fmt;
+use std::fmt::Display;
 
-/// What kept a drill from going on, in words.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble(String);
+/// A step that failed, described for a person.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
 
-impl Trouble {
-    /// With these words.
-    pub fn new(what: impl Into<String>) -> Trouble {
-        Trouble(what.into())
+/// The result of a step.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl Error {
+    /// Creates an error with this message.
+    pub fn new(what: impl Into<String>) -> Error {
+        Error(what.into())
     }
 
-    /// What was being done when an error came.
-    pub fn during(what: impl fmt::Display, error: impl fmt::Display) -> Trouble {
-        Trouble(format!("{what}: {error}"))
-    }
-}
-
-impl fmt::Display for Trouble {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+    /// Creates an error from the step that failed and its cause.
+    pub fn during(what: impl Display, error: impl Display) -> Error {
+        Error(format!("{what}: {error}"))
     }
 }
 
-impl std::error::Error for Trouble {}
+impl From<std::io::Error> for Error {
+    fn from(error: std::io::Error) -> Error {
+        Error(error.to_string())
+    }
+}
 
-impl From<std::io::Error> for Trouble {
-    fn from(error: std::io::Error) -> Trouble {
-        Trouble(error.to_string())
+/// Converts other errors to [`Error`].
+pub trait Context<T> {
+    /// Prefixes the error with the step that failed.
+    fn context(self, what: impl Display) -> Result<T>;
+}
+
+impl<T, E: Display> Context<T> for Result<T, E> {
+    fn context(self, what: impl Display) -> Result<T> {
+        self.map_err(|error| Error::during(what, error))
     }
 }

@@ -1,37 +1,77 @@
-//! Free ports on loopback that stay free while their node is down.
+//! Loopback ports that stay free while their node is down.
 //!
-//! A port that the system hands out (port 0) is from the range from which it also takes the near ends of outgoing
-//! connections; while a node is down, one of those could get its port, and the node could not come back. So ports are
-//! drawn from below that range, tried, and never given twice by this process.
+//! Binding port 0 yields an ephemeral port. While the node is down, an outgoing connection can take that port and block
+//! the restart. This module therefore picks random ports below the ephemeral range, and never the same one twice.
+//!
+//! Tests run in several processes at once. To reserve a TCP port against the others, a process holds the UDP port of the
+//! same number. The kernel releases it when the process exits.
 
-use std::collections::HashSet;
-use std::net::{Ipv4Addr, TcpListener};
-use std::sync::{LazyLock, Mutex};
+use std::collections::{HashSet, VecDeque};
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::LazyLock;
 
-use rand::Rng;
+use parking_lot::Mutex;
+use tokio::net::TcpSocket;
 
-static GIVEN: LazyLock<Mutex<HashSet<u16>>> = LazyLock::new(Mutex::default);
+/// A reservation costs a file descriptor, so a long run keeps only the newest ones.
+const MAX_RESERVATIONS: usize = 128;
+
+/// All ports that this process has handed out, and its reservations.
+static TAKEN: LazyLock<Mutex<(HashSet<u16>, VecDeque<UdpSocket>)>> = LazyLock::new(Mutex::default);
 
 fn range() -> std::ops::Range<u16> {
     let ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let lowest = ephemeral.split_whitespace().next().and_then(|text| text.parse().ok()).unwrap_or(32_768_u16);
-    // A machine whose range begins low has its free ports above it, but nothing says that they are safe.
+    // If the ephemeral range starts low, fall back to high ports, although they may be ephemeral too.
     if lowest > 12_000 { 10_000..lowest } else { 40_000..65_000 }
 }
 
-/// An address nobody listens on: 127.0.0.1 and a port.
+fn reserve(port: u16) -> io::Result<UdpSocket> {
+    let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
+    // Bind without listening. A child that another thread forks right now briefly shares this socket, and a shared
+    // listener would block the port.
+    let probe = TcpSocket::new_v4()?;
+    probe.set_reuseaddr(true)?;
+    probe.bind(reservation.local_addr()?)?;
+    Ok(reservation)
+}
+
+/// Reserves a free port and returns `127.0.0.1:PORT`.
 ///
 /// # Errors
-/// When there is none.
-pub fn free_address() -> std::io::Result<String> {
+/// If no free port is found.
+pub fn free_address() -> io::Result<String> {
     let range = range();
-    let mut given = GIVEN.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let (taken, reservations) = &mut *TAKEN.lock();
     for _ in 0..1_000 {
-        let port = rand::rng().random_range(range.clone());
-        if !given.contains(&port) && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            given.insert(port);
+        let port = rand::random_range(range.clone());
+        let Ok(reservation) = reserve(port) else { continue };
+        if taken.insert(port) {
+            reservations.push_front(reservation);
+            reservations.truncate(MAX_RESERVATIONS);
             return Ok(format!("127.0.0.1:{port}"));
         }
     }
-    Err(std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, format!("no free port in {range:?}")))
+    Err(io::Error::new(io::ErrorKind::AddrNotAvailable, format!("no free port in {range:?}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{SocketAddr, TcpListener};
+
+    use super::*;
+
+    #[test]
+    fn a_reserved_port_can_be_bound_but_not_reserved_again() {
+        let address: SocketAddr = free_address().unwrap().parse().unwrap();
+        assert!(reserve(address.port()).is_err());
+        TcpListener::bind(address).unwrap();
+    }
+
+    #[test]
+    fn a_port_with_a_listener_is_not_reserved() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(reserve(listener.local_addr().unwrap().port()).is_err());
+    }
 }

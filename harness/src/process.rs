@@ -1,185 +1,180 @@
-//! Child processes that never outlive whoever started them.
+//! Child processes that do not outlive their parent.
 //!
-//! Three things end a child: its [`Process`] is dropped (also by a panic, also if it is stopped: SIGKILL needs no
-//! cooperation); this process dies (a node of Calamus asks the system for that, see `CALAMUS_PARENT`; other programs do not); or
-//! it ends by itself. The system counts the *thread* that forked as the parent, so all children are forked by one thread that lives
-//! as long as this process does.
+//! Dropping a [`Process`] kills the child, even a frozen one. If the parent dies instead, the kernel kills every
+//! Calamus node, because a node requests that when `CALAMUS_PARENT` is set. Other programs do not. The kernel treats
+//! the forking *thread* as the parent, so one thread that never exits forks all children.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{LazyLock, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Ends the child when this process is gone; `calamus serve` reads it.
+use crate::Wait;
+
+/// Names the process that a node must not outlive.
 const PARENT_VARIABLE: &str = "CALAMUS_PARENT";
-/// How much of a log is shown when something fails, in bytes.
-const TAIL_BYTES: usize = 6 << 10;
-/// Between two looks at a process.
-const LOOK: Duration = Duration::from_millis(5);
-/// A signal that stops a process takes effect within this.
-const STOPS: Duration = Duration::from_secs(5);
+/// How much of a log an error quotes.
+const TAIL_BYTES: u64 = 6 << 10;
+/// The longest wait for SIGSTOP to take effect.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Forked = io::Result<Child>;
+type ForkRequest = (Command, PathBuf, mpsc::Sender<io::Result<Process>>);
 
-static FORKER: LazyLock<mpsc::Sender<(Command, mpsc::Sender<Forked>)>> = LazyLock::new(|| {
-    let (sender, orders) = mpsc::channel::<(Command, mpsc::Sender<Forked>)>();
+static FORKER: LazyLock<mpsc::Sender<ForkRequest>> = LazyLock::new(|| {
+    let (sender, requests) = mpsc::channel::<ForkRequest>();
     let run = move || {
-        for (mut command, answer) in orders {
-            // Nobody waits for the answer any more only if all is over; then the child must go too.
-            if let Err(mpsc::SendError(Ok(mut child))) = answer.send(command.spawn()) {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
+        for (mut command, log, reply) in requests {
+            // If the caller is gone, the `Process` is dropped here, which kills the child.
+            let _ = reply.send(command.spawn().map(|child| Process { child, log }));
         }
     };
-    std::thread::Builder::new().name("forker".into()).spawn(run).expect("the system has room for a thread");
+    std::thread::Builder::new().name("forker".into()).spawn(run).expect("a thread can be started");
     sender
 });
 
-fn fork(command: Command) -> Forked {
-    let (answer, child) = mpsc::channel();
-    FORKER.send((command, answer)).expect("the forking thread lives as long as this process");
-    child.recv().expect("the forking thread answers")
+/// Creates a command that inherits no `CALAMUS_*` variable from this process.
+pub fn clean_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CALAMUS_")) {
+        command.env_remove(name);
+    }
+    command
 }
 
-/// A running child.
+/// A child process. Dropping it kills the child and waits until it is gone.
 pub struct Process {
     child: Child,
     log: PathBuf,
-    ended: Option<ExitStatus>,
 }
 
 impl Process {
-    /// Starts `binary` with `arguments` and `environment`, and nothing of ours that begins with `CALAMUS_`; what it
-    /// writes is appended to `log`.
+    /// Runs a [`clean_command`] with [`Process::spawn`].
     ///
     /// # Errors
-    /// When it cannot be started, or the log cannot be written.
+    /// If the program cannot be started or the log cannot be opened.
     pub fn start(
         binary: &Path,
         arguments: &[String],
         environment: &[(String, String)],
         log: &Path,
     ) -> io::Result<Self> {
-        let mut command = Command::new(binary);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("CALAMUS_") {
-                command.env_remove(name);
-            }
-        }
-        let output = File::options().create(true).append(true).open(log)?;
-        command
-            .args(arguments)
-            .env(PARENT_VARIABLE, std::process::id().to_string())
-            .envs(environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            // Ctrl-C in a terminal is for this process, which then ends its children.
-            .process_group(0);
-        Ok(Self { child: fork(command)?, log: log.to_path_buf(), ended: None })
+        let mut command = clean_command(binary);
+        command.args(arguments).envs(environment.iter().cloned());
+        Self::spawn(command, log)
     }
 
-    /// Its process id.
+    /// Starts a background process and appends its output to `log`.
+    ///
+    /// # Errors
+    /// If the program cannot be started or the log cannot be opened.
+    pub fn spawn(mut command: Command, log: &Path) -> io::Result<Self> {
+        let output = File::options().create(true).append(true).open(log)?;
+        // In its own process group the child misses Ctrl-C, so the parent can stop its children in order.
+        command.stdout(output.try_clone()?).stderr(output).process_group(0);
+        Self::spawn_redirected(command, log)
+    }
+
+    /// Starts a command whose output the caller has already redirected. [`Process::log_tail`] reads `log`.
+    ///
+    /// # Errors
+    /// If the program cannot be started.
+    pub fn spawn_redirected(mut command: Command, log: &Path) -> io::Result<Self> {
+        if command.get_envs().all(|(name, value)| name != PARENT_VARIABLE || value.is_none()) {
+            command.env(PARENT_VARIABLE, std::process::id().to_string());
+        }
+        command.stdin(Stdio::null());
+        let (reply, process) = mpsc::channel();
+        FORKER.send((command, log.to_owned(), reply)).expect("the forking thread never exits");
+        process.recv().expect("the forking thread replies")
+    }
+
+    /// The process id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the child has exited.
     pub fn try_wait(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait().expect("a child can be waited for");
-        }
-        self.ended
+        self.child.try_wait().expect("a child can be waited for")
     }
 
     /// Sends a signal.
     ///
     /// # Errors
-    /// When there is no such process any more.
+    /// If the process is gone.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a process id")).expect("not 0");
-        Ok(kill_process(pid, signal)?)
+        Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// As if the power failed: SIGKILL, and the process is gone when this returns.
+    /// Sends SIGKILL and waits until the process is gone.
     pub fn kill(&mut self) {
-        if self.try_wait().is_none() {
-            self.child.kill().expect("a child of ours can be killed");
-            self.ended = Some(self.child.wait().expect("a child can be waited for"));
-        }
+        // Both calls do nothing if the child was already reaped.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 
-    /// Stops it in its tracks; it is stopped when this returns.
+    /// Sends SIGSTOP and waits until the process is frozen.
     ///
     /// # Errors
-    /// When there is no such process any more, or it does not stop.
+    /// If the process is gone or does not freeze.
     pub async fn freeze(&self) -> io::Result<()> {
         self.signal(Signal::STOP)?;
         self.is_frozen().await
     }
 
-    /// Waits until it is stopped, after SIGSTOP.
+    /// Waits until an earlier SIGSTOP has taken effect.
     ///
     /// # Errors
-    /// When it does not stop.
+    /// If the process does not freeze.
     pub async fn is_frozen(&self) -> io::Result<()> {
-        let end = Instant::now() + STOPS;
-        while self.state() != Some('T') {
-            if Instant::now() >= end {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("process {} does not stop", self.id())));
-            }
-            tokio::time::sleep(LOOK).await;
+        let wait = Wait::until(format!("process {} is frozen", self.id())).at_most(FREEZE_TIMEOUT).every_ms(5);
+        while state(self.id()) != Some('T') {
+            wait.pause().await?;
         }
         Ok(())
     }
 
-    /// Lets it go on.
+    /// Resumes a frozen process.
     ///
     /// # Errors
-    /// When there is no such process any more.
+    /// If the process is gone.
     pub fn thaw(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Waits for its end.
+    /// Waits until the process exits.
     ///
     /// # Errors
-    /// When it has not ended after `limit`.
+    /// If it still runs after `limit`.
     pub async fn end(&mut self, limit: Duration) -> io::Result<ExitStatus> {
-        let end = Instant::now() + limit;
-        loop {
-            if let Some(status) = self.try_wait() {
-                return Ok(status);
-            }
-            if Instant::now() >= end {
-                let what = format!("process {} has not ended after {} s", self.id(), limit.as_secs());
-                return Err(io::Error::new(io::ErrorKind::TimedOut, what));
-            }
-            tokio::time::sleep(LOOK).await;
+        let wait = Wait::until(format!("process {} exits", self.id())).at_most(limit).every_ms(2);
+        while self.try_wait().is_none() {
+            wait.pause().await?;
         }
+        self.child.wait()
     }
 
-    fn state(&self) -> Option<char> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).ok()?;
-        // The name in brackets may hold anything.
-        stat.rsplit_once(") ")?.1.chars().next()
-    }
-
-    /// The end of what it wrote.
+    /// The end of the process's log.
     #[must_use]
     pub fn log_tail(&self) -> String {
         tail(&self.log)
     }
 }
 
-/// The anonymous memory of a process, in bytes; 0 where there is no such process.
+/// The state of a process according to `/proc`: `T` if frozen, `Z` if not yet reaped, `None` if gone.
+pub fn state(process: u32) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    // The state follows the program name, which is in parentheses and can contain any character.
+    stat.rsplit_once(") ")?.1.chars().next()
+}
+
+/// The resident anonymous memory of a process in bytes, or 0 if the process is gone.
 #[must_use]
 pub fn anonymous_bytes(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
@@ -188,19 +183,19 @@ pub fn anonymous_bytes(process: u32) -> u64 {
     kib.map_or(0, |kib| kib << 10)
 }
 
-/// The end of a log.
+/// The last few kilobytes of a log. Empty if it cannot be read.
 #[must_use]
 pub fn tail(log: &Path) -> String {
-    let text = std::fs::read(log).unwrap_or_default();
-    let from = text.len().saturating_sub(TAIL_BYTES);
-    String::from_utf8_lossy(&text[from..]).into_owned()
+    let mut bytes = Vec::new();
+    let _ = File::open(log).and_then(|mut file| {
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+        file.take(TAIL_BYTES).read_to_end(&mut bytes)
+    });
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if self.ended.is_none() {
-            let _ = self.child.kill();
-            let _ = self.child.wait();
-        }
+        self.kill();
     }
 }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +14,7 @@ use calamus_engine::ids::{Digest, LogId, LogIndex, PageNumber};
 use calamus_engine::journal::{FrameInfo, inspect};
 use calamus_engine::offline::{DirectoryReport, OfflineState, check_directory};
 use calamus_engine::page::PAGE_BYTES;
+use calamus_harness::compare::difference;
 
 fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk::new())
@@ -65,7 +65,7 @@ pub fn assert_equal_after_stop(directories: &[PathBuf]) -> usize {
     let homes: Vec<PathBuf> = directories.iter().zip(&reports).map(|(at, report)| home(at, report)).collect();
     let files: Vec<PathBuf> = homes.iter().map(|home| home.join("data")).collect();
     for file in &files[1..] {
-        assert_same_bytes(&files[0], file);
+        assert_eq!(difference(&files[0], file).expect("the data files are readable"), None);
     }
     let journals: Vec<_> = homes.iter().map(|home| frames(&home.join("journal"))).collect();
     let compared = assert_same_frames(directories, &journals, None);
@@ -95,24 +95,6 @@ fn assert_same_frames(
         }
     }
     compared
-}
-
-/// # Panics
-/// With the first page that differs.
-fn assert_same_bytes(one: &Path, other: &Path) {
-    let open = |path: &Path| File::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let (first, second) = (open(one), open(other));
-    let length = |file: &File| file.metadata().expect("an open file has metadata").len();
-    let (mut left, mut right) = (BufReader::with_capacity(1 << 20, &first), BufReader::with_capacity(1 << 20, &second));
-    let pages = length(&first).min(length(&second)) / PAGE_BYTES as u64;
-    let (mut a, mut b) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
-    for number in 0..pages {
-        left.read_exact(&mut a).and_then(|()| right.read_exact(&mut b)).expect("as long as it was");
-        if let Some(offset) = (0..PAGE_BYTES).find(|offset| a[*offset] != b[*offset]) {
-            panic!("{} and {} differ in page {number} from byte {offset} on", one.display(), other.display());
-        }
-    }
-    assert_eq!(length(&first), length(&second), "{} and {} differ in length", one.display(), other.display());
 }
 
 /// What a killed node left, before anybody started on it again.

@@ -20,8 +20,6 @@ pub mod gate;
 pub mod oracle;
 pub mod wait;
 
-pub use calamus_drill::process;
-
 /// What a caught panic said.
 #[must_use]
 pub fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {

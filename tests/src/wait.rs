@@ -1,12 +1,9 @@
 //! Waiting for something to become true: by asking, never by sleeping for as long as it usually takes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Between two questions: long enough to leave the processor to those who are asked.
-const PAUSE: Duration = Duration::from_millis(15);
-
-/// Nothing that a healthy cluster does takes longer, on a slow machine under load either.
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub use calamus_harness::LIMIT;
+use calamus_harness::Wait;
 
 /// The most that one question may take: that of a whole data set is one.
 const ANSWER: Duration = Duration::from_secs(300);
@@ -16,15 +13,14 @@ const ANSWER: Duration = Duration::from_secs(300);
 /// # Panics
 /// When there is none within `limit`, or a question gets none for minutes; `what` says what was waited for.
 pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + limit;
+    let wait = Wait::until(what).at_most(limit).every_ms(15);
     loop {
         let answered = tokio::time::timeout(ANSWER.max(limit), ask()).await;
         let answered = answered.unwrap_or_else(|_| panic!("a question hung for {} s: {what}", ANSWER.as_secs()));
         if let Some(answer) = answered {
             return answer;
         }
-        assert!(Instant::now() < end, "waited {} s in vain: {what}", limit.as_secs());
-        tokio::time::sleep(PAUSE).await;
+        wait.pause().await.unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 }
 

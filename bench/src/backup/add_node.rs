@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use calamus_harness::Node;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::BackupArgs;
-use super::node::{LIMIT, Node, free_address, take_out};
+use super::node::{LIMIT, catches_up, start, take_out};
 use crate::calamus::Calamus;
 use crate::etcd::Etcd;
 use crate::report::Mark;
@@ -53,7 +54,7 @@ pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<
             if (turn + round) % 2 == 0 {
                 our_seconds.push(add_ours(&ours, home, binary, entries).await?);
             } else if let Some(rival) = &rival {
-                rivals.push(add_rival(rival, home, entries).await?);
+                rivals.push(add_rival(rival, entries).await?);
             }
         }
     }
@@ -113,37 +114,35 @@ impl Entries {
 /// Adds a node, and takes it out again. Returns how long the first took, in seconds.
 async fn add_ours(cluster: &Calamus, home: &Path, binary: &Path, entries: Entries) -> Result<f64> {
     let leader = cluster.leader().await?.address;
-    let (directory, address) = (home.join("n3"), free_address()?);
+    let mut node = Node::new(home, "n3")?;
     let began = Instant::now();
-    let mut node = Node::start(binary, &directory, "n3", &address, &["--join", &leader])?;
-    node.catches_up(async || cluster.leader().await).await?;
-    entries.is_whole(cluster.get_local(&address, entries.last_key()).await?)?;
+    start(&mut node, binary, &["--join", &leader]).await?;
+    catches_up(&mut node, async || cluster.leader().await).await?;
+    entries.is_whole(cluster.get_local(node.address(), entries.last_key()).await?)?;
     let seconds = began.elapsed().as_secs_f64();
     take_out(node, &leader).await?;
     Ok(seconds)
 }
 
 /// The same of the rival.
-async fn add_rival(cluster: &Etcd, home: &Path, entries: Entries) -> Result<f64> {
-    let directory = home.join("e3");
-    let (mut node, began) = cluster.add(&directory).await?;
+async fn add_rival(cluster: &Etcd, entries: Entries) -> Result<f64> {
+    let (mut added, began) = cluster.add().await?;
     loop {
-        node.process.check()?;
+        added.node.check_running()?;
         let wanted = cluster.leader_applied().await?;
         // It may not answer yet.
         let read = async {
-            let applied = node.applied().await?;
+            let applied = added.applied().await?;
             ensure!(applied >= wanted, "{applied} of {wanted} are applied");
-            node.get_local(entries.last_key()).await
+            added.get_local(entries.last_key()).await
         };
         match read.await {
             Ok(length) => break entries.is_whole(length)?,
-            Err(error) => ensure!(began.elapsed() < LIMIT, "{error:#}\n{}", node.process.log_end()),
+            Err(error) => ensure!(began.elapsed() < LIMIT, added.node.error(format!("{error:#}"))),
         }
         tokio::time::sleep(LOOK).await;
     }
     let seconds = began.elapsed().as_secs_f64();
-    cluster.take_out(node).await.context("the new member cannot be taken out")?;
-    std::fs::remove_dir_all(directory)?;
+    cluster.take_out(added).await.context("the new member cannot be taken out")?;
     Ok(seconds)
 }

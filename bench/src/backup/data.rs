@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use calamus_engine::env::RealDisk;
 use calamus_engine::{Database, EngineOptions};
+pub use calamus_harness::compare::data_file;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -94,18 +95,6 @@ impl Data {
         std::fs::remove_file(to)?;
         Ok(bytes)
     }
-}
-
-/// The data file of the newest generation.
-pub fn data_file(dir: &Path) -> Result<PathBuf> {
-    let mut newest = None;
-    for entry in std::fs::read_dir(dir)? {
-        let name = entry?.file_name();
-        let number =
-            name.to_str().and_then(|name| name.strip_prefix('g')).and_then(|number| number.parse::<u64>().ok());
-        newest = newest.max(number);
-    }
-    Ok(dir.join(format!("g{}", newest.context("there is a generation")?)).join("data"))
 }
 
 /// The length of the data file in a node's directory, in bytes.

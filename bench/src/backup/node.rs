@@ -1,121 +1,76 @@
-//! A `calamus serve` process of a small cluster, and what it says of itself.
+//! Starts and removes the nodes whose seeding is measured.
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use calamus_client::{Client, Options};
-use calamus_proto::v1::cluster_client::ClusterClient;
-use calamus_proto::v1::{NodeStatus, Role, StatusRequest};
-use tonic::transport::{Channel, Endpoint};
+use calamus_harness::serve::{self, SERVE};
+use calamus_harness::{Node, Wait, node_status};
+use calamus_proto::v1::{NodeStatus, Role};
 
-use crate::process::{Process, free_ports};
-
-/// Nothing here takes longer, on a slow disk either.
+/// No step takes longer, even on a slow disk.
 pub const LIMIT: Duration = Duration::from_secs(600);
-/// Between two questions of how far a node is: what is measured takes seconds.
-const LOOK: Duration = Duration::from_millis(20);
-/// Between two looks whether a process listens yet.
-const SOON: Duration = Duration::from_millis(2);
 
-/// A running node.
-pub struct Node {
-    pub process: Process,
-    channel: Channel,
+/// Polls every 20 ms, which is precise enough for steps that take seconds.
+fn wait_until(condition: &str) -> Wait {
+    Wait::until(condition).at_most(LIMIT).every_ms(20)
 }
 
-/// An address that is free now.
-pub fn free_address() -> Result<String> {
-    Ok(format!("127.0.0.1:{}", free_ports(1)?[0]))
+async fn pause(node: &mut Node, wait: &Wait) -> Result<()> {
+    node.check_running()?;
+    Ok(wait.pause().await.map_err(|timeout| node.error(timeout))?)
 }
 
-impl Node {
-    /// Starts a node in a directory, with more flags of `serve`.
-    pub fn start(binary: &Path, dir: &Path, name: &str, address: &str, flags: &[&str]) -> Result<Node> {
-        let mut command = Command::new(binary);
-        command.arg("serve").arg("--dir").arg(dir).args(["--name", name, "--listen", address]).args(flags);
-        let process = Process::start(name, dir, address, command)?;
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true);
-        let channel = endpoint.connect_timeout(Duration::from_secs(5)).connect_lazy();
-        Ok(Node { process, channel })
+/// Starts a node with extra `serve` flags, and waits until it accepts connections.
+pub async fn start(node: &mut Node, binary: &Path, flags: &[&str]) -> Result<()> {
+    let mut command = serve::command(Command::new(binary), SERVE, node.directory());
+    command.args(["--name", node.name(), "--listen", node.address()]).args(flags);
+    node.start(command)?;
+    let wait = wait_until("the node listens").every_ms(2);
+    while tokio::net::TcpStream::connect(node.address()).await.is_err() {
+        pause(node, &wait).await?;
     }
+    Ok(())
+}
 
-    /// Where it listens.
-    pub fn address(&self) -> &str {
-        &self.process.address
+/// The node's own status, however slowly the node responds.
+pub async fn status(node: &Node) -> Result<NodeStatus> {
+    node_status(node.channel(), LIMIT).await.with_context(|| node.error("no status"))
+}
+
+/// Waits until the node leads.
+pub async fn leads(node: &mut Node) -> Result<()> {
+    let wait = wait_until("the node leads");
+    while node.status().await.is_none_or(|status| status.role() != Role::Leader) {
+        pause(node, &wait).await?;
     }
+    Ok(())
+}
 
-    /// What it says of itself.
-    pub async fn status(&self) -> Result<NodeStatus> {
-        let mut client = ClusterClient::new(self.channel.clone());
-        let answer = client.status(StatusRequest { all_nodes: false }).await?.into_inner();
-        answer.node.context("a node says nothing of itself")
-    }
-
-    /// Waits until it leads.
-    pub async fn leads(&mut self) -> Result<()> {
-        let began = Instant::now();
-        loop {
-            self.process.check()?;
-            if self.status().await.is_ok_and(|status| status.role() == Role::Leader) {
-                return Ok(());
-            }
-            ensure!(began.elapsed() < LIMIT, "{} does not lead:\n{}", self.process.name, self.process.log_end());
-            tokio::time::sleep(LOOK).await;
-        }
-    }
-
-    /// Waits until somebody can connect to it.
-    pub async fn listens(&mut self) -> Result<()> {
-        let began = Instant::now();
-        while tokio::net::TcpStream::connect(self.address()).await.is_err() {
-            self.process.check()?;
-            ensure!(began.elapsed() < LIMIT, "{} does not listen:\n{}", self.process.name, self.process.log_end());
-            tokio::time::sleep(SOON).await;
-        }
-        Ok(())
-    }
-
-    /// Waits until it has applied all that `leader` had applied when it was asked right before.
-    pub async fn catches_up(&mut self, leader: impl AsyncFn() -> Result<NodeStatus>) -> Result<NodeStatus> {
-        let began = Instant::now();
-        loop {
-            self.process.check()?;
-            let wanted = leader().await?;
-            let wanted = wanted.applied.context("the leader has applied something")?.index;
-            // It may not answer yet.
-            let last = match self.status().await {
-                Ok(status) if status.applied.as_ref().is_some_and(|applied| applied.index >= wanted) => {
-                    return Ok(status);
-                }
-                Ok(status) => format!("{} with {:?} of {wanted}", status.state, status.applied),
-                Err(error) => format!("{error:#}"),
-            };
-            if began.elapsed() > LIMIT {
-                bail!("{} has not caught up: {last}\n{}", self.process.name, self.process.log_end());
-            }
-            tokio::time::sleep(LOOK).await;
+/// Waits until the node has applied everything that the leader had applied just before.
+pub async fn catches_up(node: &mut Node, leader: impl AsyncFn() -> Result<NodeStatus>) -> Result<NodeStatus> {
+    let wait = wait_until("the node has caught up");
+    loop {
+        let wanted = leader().await?.applied.context("the leader has applied nothing")?.index;
+        match status(node).await {
+            Ok(status) if status.applied.is_some_and(|applied| applied.index >= wanted) => return Ok(status),
+            last => pause(node, &wait).await.with_context(|| format!("wanted index {wanted}, got {last:?}"))?,
         }
     }
 }
 
-/// Takes a node out of its cluster and ends it. That may have to wait for the end of its becoming a voter.
-pub async fn take_out(node: Node, leader: &str) -> Result<()> {
+/// Removes a node from its cluster and wipes it. The leader rejects that while it is promoting the node.
+pub async fn take_out(mut node: Node, leader: &str) -> Result<()> {
     let client = Client::connect([leader], Options::default()).await?;
-    let began = Instant::now();
-    let name = node.process.name.clone();
-    while let Err(error) = client.cluster().remove(&name, "").await {
-        // An outcome that was unknown may have been that it is gone.
-        let members = client.cluster().status(true).await?.members;
-        if members.iter().all(|member| member.name != name) {
+    let wait = wait_until("the node is removed");
+    while let Err(error) = client.cluster().remove(node.name(), "").await {
+        // After an unknown outcome the node may be gone already.
+        if client.cluster().status(true).await?.members.iter().all(|member| member.name != node.name()) {
             break;
         }
-        ensure!(began.elapsed() < LIMIT, "{name} cannot be taken out: {}", error.failure());
-        tokio::time::sleep(LOOK).await;
+        wait.pause().await.context(error)?;
     }
-    let directory = node.process.dir.clone();
-    drop(node);
-    std::fs::remove_dir_all(directory)?;
-    Ok(())
+    Ok(node.wipe()?)
 }

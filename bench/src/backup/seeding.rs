@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
 use calamus_engine::env::RealDisk;
+use calamus_harness::Node;
 
 use super::clients::Clients;
 use super::memory::Peak;
-use super::node::{Node, free_address, take_out};
+use super::node::{self, catches_up, leads, take_out};
 use super::{BackupArgs, Took, data, fill_apart, growth_mark, line, tcp, writers};
 use crate::report::Mark;
 
@@ -37,12 +38,12 @@ struct Bed<'b> {
 
 /// Measures within `home`, and adds the marks.
 pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<Mark>) -> Result<()> {
-    let (directory, address) = (home.join("n1"), free_address()?);
-    let entries = fill(args, home, binary, &directory, &address)?;
-    let source = Node::start(binary, &directory, "n1", &address, &[])?;
+    let mut source = Node::new(home, "n1")?;
+    let entries = fill(args, home, binary, source.directory(), source.address())?;
+    node::start(&mut source, binary, &[]).await?;
+    leads(&mut source).await?;
+    println!("{} MB of data to seed a node with", data::file_bytes(source.directory())? / 1_000_000);
     let mut bed = Bed { binary, home, source };
-    bed.source.leads().await?;
-    println!("{} MB of data to seed a node with", data::file_bytes(&directory)? / 1_000_000);
 
     let (mut copies, mut seedings, mut source_growths) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..args.rounds {
@@ -93,7 +94,7 @@ fn fill(args: &BackupArgs, home: &Path, binary: &Path, directory: &Path, address
 impl Bed<'_> {
     /// The data file's bytes, through a connection to another file in the same folder.
     async fn copy(&self) -> Result<Took> {
-        let (from, to) = (data::data_file(&self.source.process.dir)?, self.home.join("copy"));
+        let (from, to) = (data::data_file(self.source.directory())?, self.home.join("copy"));
         tokio::task::spawn_blocking(move || {
             let peak = Peak::of(std::process::id())?;
             let began = Instant::now();
@@ -113,26 +114,24 @@ impl Bed<'_> {
     }
 
     async fn add(&mut self) -> Result<(Node, Seeded)> {
-        self.source.process.check()?;
-        let (directory, address) = (self.home.join("n2"), free_address()?);
-        let source_memory = Peak::of(self.source.process.pid())?;
+        self.source.check_running()?;
+        let mut node = Node::new(self.home, "n2")?;
+        let source_memory = Peak::of(self.source.running()?.id())?;
         let began = Instant::now();
-        let mut node = Node::start(self.binary, &directory, "n2", &address, &["--join", self.source.address()])?;
-        node.listens().await?;
-        let memory = Peak::of(node.process.pid())?;
-        let status = node.catches_up(async || self.source.status().await).await?;
+        node::start(&mut node, self.binary, &["--join", self.source.address()]).await?;
+        let memory = Peak::of(node.running()?.id())?;
+        let status = catches_up(&mut node, async || node::status(&self.source).await).await?;
         let seconds = began.elapsed().as_secs_f64();
         ensure!(status.generation > 1, "the new node was filled by the journal alone, not by pages: {status:?}");
-        let took = Took { bytes: data::file_bytes(&directory)?, seconds, rss_growth: memory.growth() };
+        let took = Took { bytes: data::file_bytes(node.directory())?, seconds, rss_growth: memory.growth() };
         Ok((node, Seeded { took, source_growth: source_memory.growth() }))
     }
 
     /// Starts the node that seeds anew, with a limit.
     async fn restart_limited(&mut self, mib_s: u64) -> Result<()> {
-        let (directory, address) = (self.source.process.dir.clone(), self.source.address().to_owned());
-        self.source.process.end(super::node::LIMIT)?;
-        self.source = Node::start(self.binary, &directory, "n1", &address, &["--seed-mib-s", &mib_s.to_string()])?;
-        self.source.leads().await
+        self.source.terminate(rustix::process::Signal::TERM, node::LIMIT).await?;
+        node::start(&mut self.source, self.binary, &["--seed-mib-s", &mib_s.to_string()]).await?;
+        leads(&mut self.source).await
     }
 }
 

@@ -1,32 +1,30 @@
-//! Transactions that append to lists and read them: the anomalies of isolation show in what is read, because a list holds
-//! the order of all appends before.
+//! Transactions that append to lists and read them. A list shows the order of all earlier appends, so the reads expose
+//! isolation anomalies.
 //!
-//! An element of list *l* stands under the key *l*, a slash, and its number in the list, which the cluster draws. One
-//! transaction touches up to three lists.
+//! The key of an element is the list's number, a slash, and a sequence number that the cluster assigns.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use calamus_client::{Committed, Entry, Session, Txn, range};
+use calamus_harness::{Error, Result};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Shared, Told, sender};
+use super::{CallOutcome, LoadState, send};
 use crate::history::{ClientId, Element, Key, Outcome, Step, TransactionCall, TransactionResult, TxnId};
-use crate::timeline::Call;
-use crate::trouble::Trouble;
+use crate::timeline::CallKind;
 
 /// The tree of the lists.
 pub const TREE: &str = "drill-lists";
-/// So many lists are in use at a time.
+/// The number of lists in use at a time.
 const LISTS: u64 = 6;
-/// After about so many elements per list, others are used.
+/// The approximate length at which the load switches to new lists.
 const ELEMENTS: u64 = 60;
-/// The most that one transaction touches.
-const MOST_STEPS: usize = 3;
+const MAX_STEPS: usize = 3;
 
-pub(super) async fn run(session: Session, shared: Arc<Shared>, id: ClientId, mut rng: SmallRng) -> Result<(), Trouble> {
+pub(super) async fn run(session: Session, shared: Arc<LoadState>, id: ClientId, mut rng: SmallRng) -> Result<()> {
     while !shared.stopped() {
         let began = tokio::time::Instant::now();
         let steps = draw(&shared, &mut rng);
@@ -36,10 +34,10 @@ pub(super) async fn run(session: Session, shared: Arc<Shared>, id: ClientId, mut
     Ok(())
 }
 
-/// The steps of the next transaction.
-fn draw(shared: &Shared, rng: &mut SmallRng) -> Vec<Step> {
+/// Draws random steps for the next transaction.
+fn draw(shared: &LoadState, rng: &mut SmallRng) -> Vec<Step> {
     let generation = shared.next.load(Ordering::Relaxed) / (LISTS * ELEMENTS);
-    let count = rng.random_range(1..=MOST_STEPS);
+    let count = rng.random_range(1..=MAX_STEPS);
     (0..count)
         .map(|_| {
             let key = Key(generation * LISTS + rng.random_range(0..LISTS));
@@ -48,7 +46,7 @@ fn draw(shared: &Shared, rng: &mut SmallRng) -> Vec<Step> {
         .collect()
 }
 
-async fn call(session: &Session, shared: &Shared, id: ClientId, steps: Vec<Step>) -> Result<(), Trouble> {
+async fn call(session: &Session, shared: &LoadState, id: ClientId, steps: Vec<Step>) -> Result<()> {
     let mut txn = Txn::new();
     for step in &steps {
         txn = match *step {
@@ -58,60 +56,59 @@ async fn call(session: &Session, shared: &Shared, id: ClientId, steps: Vec<Step>
             Step::Read(key) => txn.scan(TREE, range::prefix(prefix(key)), 0, false),
         };
     }
-    let kind = if steps.iter().any(|step| matches!(step, Step::Append(..))) { Call::Write } else { Call::Read };
+    let kind = if steps.iter().any(|step| matches!(step, Step::Append(..))) { CallKind::Write } else { CallKind::Read };
     let began_us = shared.timeline.now_us();
     let invoked = shared.transactions.invoke(id, TransactionCall { steps: steps.clone() });
-    let result = sender::send(session, txn).await;
-    shared.timeline.answered(kind, sender::ending(&result), began_us);
-    let told = result.as_ref().map_or_else(|told| *told, |_| Told::Done);
+    let result = send(session, txn).await;
+    let outcome = shared.record(kind, &result, began_us);
     let mut appends = shared.appends.lock();
     for step in &steps {
         if let Step::Append(_, element) = step {
-            appends.insert(element.0, told);
+            appends.insert(element.0, outcome);
         }
     }
     drop(appends);
     invoked.complete(match &result {
         Ok(committed) => Outcome::Ok(found(&steps, committed)?),
-        Err(Told::NotDone) => Outcome::Failed,
-        Err(Told::Unknown | Told::Done) => Outcome::Unknown,
+        Err(CallOutcome::NotDone) => Outcome::Failed,
+        Err(CallOutcome::Unknown | CallOutcome::Done) => Outcome::Unknown,
     });
     Ok(())
 }
 
-/// What the steps found.
-fn found(steps: &[Step], committed: &Committed) -> Result<TransactionResult, Trouble> {
+/// Extracts the lists that the transaction read.
+fn found(steps: &[Step], committed: &Committed) -> Result<TransactionResult> {
     let mut lists = Vec::new();
     for (place, step) in steps.iter().enumerate() {
         if matches!(step, Step::Read(_)) {
-            let entries =
-                committed.entries(place).ok_or_else(|| Trouble::new("a scan was answered by something else"))?;
+            let entries = committed.entries(place).ok_or_else(|| Error::new("a scan has no scan result"))?;
             lists.push(entries.iter().map(|entry| element(entry).map(Element)).collect::<Result<Vec<_>, _>>()?);
         }
     }
     Ok(TransactionResult { txn_id: (committed.txn_id > 0).then_some(TxnId(committed.txn_id)), lists })
 }
 
-/// The key of a list's elements, without their numbers.
+/// The key prefix of a list's elements.
 fn prefix(list: Key) -> Bytes {
     format!("{:012}/", list.0).into()
 }
 
-/// The element in an entry.
-pub(crate) fn element(entry: &Entry) -> Result<u64, Trouble> {
-    let bytes: [u8; 8] = entry.value.as_ref().try_into().map_err(|_| {
-        Trouble::new(format!(
-            "{} bytes stand under {:?} in {TREE}, where elements have 8",
-            entry.value.len(),
-            entry.key
-        ))
-    })?;
-    Ok(u64::from_be_bytes(bytes))
+/// Decodes the element in an entry.
+fn element(entry: &Entry) -> Result<u64> {
+    let malformed = |_| Error::new(format!("{:?} in {TREE} holds {} bytes, not 8", entry.key, entry.value.len()));
+    Ok(u64::from_be_bytes(entry.value.as_ref().try_into().map_err(malformed)?))
 }
 
-/// The list that an entry belongs to.
-pub(crate) fn list(entry: &Entry) -> Result<u64, Trouble> {
-    let name = entry.key.get(..12).and_then(|name| std::str::from_utf8(name).ok());
-    let number = name.and_then(|name| name.parse().ok());
-    number.ok_or_else(|| Trouble::new(format!("{:?} in {TREE} belongs to no list", entry.key)))
+/// The elements of each list, by list number.
+pub(crate) type Lists = std::collections::BTreeMap<u64, Vec<u64>>;
+
+/// Decodes a scan of the whole tree.
+pub(crate) fn decode_lists(entries: &[Entry]) -> Result<Lists> {
+    let mut lists = Lists::new();
+    for entry in entries {
+        let number = entry.key.get(..12).and_then(|name| std::str::from_utf8(name).ok()?.parse().ok());
+        let number = number.ok_or_else(|| Error::new(format!("{:?} in {TREE} belongs to no list", entry.key)))?;
+        lists.entry(number).or_default().push(element(entry)?);
+    }
+    Ok(lists)
 }

@@ -1,75 +1,90 @@
-//! The load of a drill: clients that write and read, and note what they were told.
+//! The load of a drill: clients that write and read, and record every response.
 //!
-//! ```text
-//! registers   single keys, written, read, and compared and set
-//! lists       transactions that append to lists and read them
-//! sender      how a transaction is sent, and what its end means
-//! ```
+//! Half of the clients use single keys (`registers`), and half run transactions on lists (`lists`). Every written value
+//! is unique, so a read identifies the write that it saw. A client has one call in flight and keeps to its share of the
+//! rate. Reads go to all nodes in turn. The load regularly switches to new keys, which keeps lists and histories short.
 //!
-//! Every value that is written is another one, so that what is read says who wrote it. Half of the clients use registers,
-//! half lists; each asks for its next call when the last one has ended, and not faster than its share of the rate. Reads go
-//! to all nodes in turn. Keys are given up after a while for fresh ones, so that no history of a key, and no list, gets long.
+//! Each client has a session, so it can retry a transaction whose response was lost. Unknown outcomes are therefore
+//! rare, and a transaction that runs twice is a bug.
 
 mod lists;
 mod registers;
-mod sender;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_client::{Client, Options, ReadFrom};
+use calamus_client::{Client, Committed, Options, ReadFrom, Session, Txn, TxnError};
+use calamus_harness::{Context, Error, Result};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 
 use crate::history::{ClientId, Clock, KeyCall, Recorder, TransactionCall};
-use crate::timeline::Timeline;
-use crate::trouble::Trouble;
+use crate::timeline::{CallKind, Ending, Timeline};
 pub use lists::TREE as LISTS;
-pub(crate) use lists::{element, list};
+pub(crate) use lists::{Lists, decode_lists};
 pub use registers::TREE as REGISTERS;
 
-/// How a load is.
+#[doc(hidden)]
+#[deprecated(note = "use `CallOutcome` and `Histories`")]
+pub use self::{CallOutcome as Told, Histories as Noted};
+
+/// The deadline of a call, including retries. It is longer than any fault in a scenario.
+const DEADLINE: Duration = Duration::from_secs(40);
+
+/// The size and speed of a load.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
-    /// How many clients there are of each kind.
+    /// The number of clients of each kind.
     pub clients: usize,
-    /// Calls a second of all together, about.
+    /// The approximate total of calls per second.
     pub rate: u32,
-    /// What is drawn by chance comes from this.
+    /// The seed of all random choices.
     pub seed: u64,
 }
 
-/// What one append to a list came to.
+/// The outcome of a call, as reported to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// It is acknowledged.
+pub enum CallOutcome {
+    /// The call was acknowledged.
     Done,
-    /// It is certainly not done.
+    /// The call certainly had no effect.
     NotDone,
-    /// Nobody knows.
+    /// The call may or may not have had an effect.
     Unknown,
 }
 
-/// What all clients share.
-pub(crate) struct Shared {
+/// The state that all clients share.
+pub(crate) struct LoadState {
     pub(crate) timeline: Arc<Timeline>,
     pub(crate) registers: Recorder<KeyCall>,
     pub(crate) transactions: Recorder<TransactionCall>,
-    /// What became of each element that was to be appended.
-    pub(crate) appends: Mutex<BTreeMap<u64, Told>>,
-    /// The next value that nobody has written.
+    /// The outcome of each append, by element.
+    pub(crate) appends: Mutex<BTreeMap<u64, CallOutcome>>,
+    /// The next unused value.
     next: AtomicU64,
     stop: AtomicBool,
-    /// Between two calls of one client.
+    /// The minimum time between the starts of two calls of one client.
     pace: Duration,
 }
 
-impl Shared {
-    /// A value that was never written.
+impl LoadState {
+    /// Adds a completed call to the timeline and returns its outcome.
+    fn record<T>(&self, kind: CallKind, result: &Result<T, CallOutcome>, began_us: u64) -> CallOutcome {
+        let outcome = result.as_ref().err().copied().unwrap_or(CallOutcome::Done);
+        let ending = match outcome {
+            CallOutcome::Done => Ending::Done,
+            CallOutcome::NotDone => Ending::Refused,
+            CallOutcome::Unknown => Ending::Unknown,
+        };
+        self.timeline.answered(kind, ending, began_us);
+        outcome
+    }
+
+    /// Returns a value that was never written.
     pub(crate) fn fresh(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
@@ -84,27 +99,34 @@ impl Shared {
     }
 }
 
+async fn send(session: &Session, txn: Txn) -> Result<Committed, CallOutcome> {
+    session.txn(txn.deadline(DEADLINE)).await.map_err(|error| match error {
+        TxnError::NotCommitted(_) => CallOutcome::NotDone,
+        TxnError::Unknown(_) => CallOutcome::Unknown,
+    })
+}
+
 /// A running load.
 pub struct Load {
-    shared: Arc<Shared>,
-    clients: JoinSet<Result<(), Trouble>>,
+    shared: Arc<LoadState>,
+    clients: JoinSet<Result<()>>,
 }
 
-/// What a load has noted.
-pub struct Noted {
-    /// What single keys were asked.
+/// Everything that the clients of a load recorded.
+pub struct Histories {
+    /// The calls on single keys.
     pub registers: Recorder<KeyCall>,
-    /// What lists were asked.
+    /// The transactions on lists.
     pub transactions: Recorder<TransactionCall>,
-    /// What became of each element that was to be appended.
-    pub appends: BTreeMap<u64, Told>,
+    /// The outcome of each append, by element.
+    pub appends: BTreeMap<u64, CallOutcome>,
 }
 
-/// How a client of a drill behaves: it gives a node up after half of the shortest election timeout, since nodes are frozen and
-/// cut off here all the time.
+/// Drills freeze and partition nodes all the time, so a client abandons an attempt after half the shortest election
+/// timeout.
 pub(crate) fn client_options() -> Options {
     Options {
-        deadline: Duration::from_secs(40),
+        deadline: DEADLINE,
         attempt_timeout: Duration::from_millis(500),
         connect_timeout: Duration::from_millis(300),
         read_from: ReadFrom::Spread,
@@ -113,14 +135,14 @@ pub(crate) fn client_options() -> Options {
 }
 
 impl Load {
-    /// Starts clients of the cluster at these addresses.
+    /// Starts the clients against the cluster at `addresses`.
     ///
     /// # Errors
-    /// When no node answers.
-    pub async fn begin(addresses: &[String], options: &LoadOptions, timeline: Arc<Timeline>) -> Result<Load, Trouble> {
-        let clients = u32::try_from(2 * options.clients).expect("a handful");
+    /// If no node responds.
+    pub async fn begin(addresses: &[String], options: &LoadOptions, timeline: Arc<Timeline>) -> Result<Load> {
+        let clients = u32::try_from(2 * options.clients).expect("there are few clients");
         let clock = Clock::new();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LoadState {
             timeline,
             registers: Recorder::new(clock.clone()),
             transactions: Recorder::new(clock),
@@ -133,10 +155,9 @@ impl Load {
         for number in 0..options.clients {
             for kind in 0..2 {
                 let client = Client::connect(addresses.to_vec(), client_options()).await;
-                let client = client.map_err(|error| Trouble::during("a client finds no node", error))?;
-                let session = client.session().await;
-                let session = session.map_err(|error| Trouble::during("a client gets no session", error))?;
-                let id = ClientId(u32::try_from(2 * number + kind).expect("a handful"));
+                let client = client.context("a client cannot connect")?;
+                let session = client.session().await.context("a client cannot open a session")?;
+                let id = ClientId(u32::try_from(2 * number + kind).expect("there are few clients"));
                 let rng = SmallRng::seed_from_u64(options.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15));
                 let shared = Arc::clone(&shared);
                 if kind == 0 {
@@ -149,22 +170,16 @@ impl Load {
         Ok(Load { shared, clients: running })
     }
 
-    /// Asks for no more, and waits for what is on its way. Beside what was noted, what clients could not go on with: an answer
-    /// that no client understands is a finding.
+    /// Stops the clients and waits for calls in flight. Also returns the errors of clients that stopped early because
+    /// of a malformed response.
     ///
     /// # Panics
-    /// When a client has: the load is wrong.
-    pub async fn stop(mut self) -> (Noted, Vec<Trouble>) {
+    /// If a client panicked, which is a bug in the load.
+    pub async fn stop(self) -> (Histories, Vec<Error>) {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let mut troubles = Vec::new();
-        while let Some(ended) = self.clients.join_next().await {
-            match ended {
-                Ok(ended) => troubles.extend(ended.err()),
-                Err(panic) => std::panic::resume_unwind(panic.into_panic()),
-            }
-        }
+        let errors = self.clients.join_all().await.into_iter().filter_map(Result::err).collect();
         let shared = Arc::into_inner(self.shared).expect("all clients have ended");
-        let Shared { registers, transactions, appends, .. } = shared;
-        (Noted { registers, transactions, appends: appends.into_inner() }, troubles)
+        let LoadState { registers, transactions, appends, .. } = shared;
+        (Histories { registers, transactions, appends: appends.into_inner() }, errors)
     }
 }

@@ -1,33 +1,33 @@
-//! Single keys, written, read, and compared and set.
+//! Writes, reads and compare-and-set on single keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use calamus_client::{Client, Session, Txn};
+use calamus_harness::{Error, Result};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Shared, Told, sender};
+use super::{CallOutcome, LoadState, send};
 use crate::history::{ClientId, Key, KeyAction, KeyCall, KeyResult, Outcome, Value};
-use crate::timeline::Call;
-use crate::trouble::Trouble;
+use crate::timeline::CallKind;
 
 /// The tree of the registers.
 pub const TREE: &str = "drill-registers";
-/// So many keys are in use at a time.
+/// The number of keys in use at a time.
 const KEYS: u64 = 12;
-/// After so many values, other keys are used.
+/// The load switches to new keys after this many values.
 const VALUES: u64 = 2_400;
 
 pub(super) async fn run(
     client: Client,
     session: Session,
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     id: ClientId,
     mut rng: SmallRng,
-) -> Result<(), Trouble> {
-    // What this client saw last: what it compares with, so that comparing often holds.
+) -> Result<()> {
+    // A compare-and-set expects the value that this client saw last, so that it often succeeds.
     let mut seen = (Key(0), None);
     while !shared.stopped() {
         let began = tokio::time::Instant::now();
@@ -46,46 +46,35 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// One call. Returns what is known of the key then.
+/// Performs one call. Returns the key's value if the response reveals it.
 async fn call(
     (client, session): (&Client, &Session),
-    shared: &Shared,
+    shared: &LoadState,
     id: ClientId,
     key: Key,
     action: KeyAction,
-) -> Result<Option<Option<Value>>, Trouble> {
+) -> Result<Option<Option<Value>>> {
     let began_us = shared.timeline.now_us();
     let invoked = shared.registers.invoke(id, KeyCall { key, action });
     let name = Bytes::from(format!("{:012}", key.0));
     let value = |value: Value| Bytes::copy_from_slice(&value.0.to_be_bytes());
-    let (kind, result) = match action {
-        KeyAction::Read => {
-            // A read changes nothing: one that failed says nothing either.
-            let read = client.get(TREE, name).await.map_err(|_| Told::NotDone);
-            let read = match read {
-                Ok(entry) => Ok(KeyResult::Value(entry.map(|entry| number(&entry.value)).transpose()?)),
-                Err(told) => Err(told),
-            };
-            (Call::Read, read)
-        }
-        KeyAction::Write(new) => {
-            let sent = sender::send(session, Txn::new().put(TREE, name, value(new))).await;
-            (Call::Write, sent.map(|_| KeyResult::Done))
-        }
+    let result = match action {
+        KeyAction::Read => match client.get(TREE, name).await {
+            Ok(entry) => Ok(KeyResult::Value(entry.map(|entry| number(&entry.value)).transpose()?)),
+            // A failed read has no effect, whatever the error.
+            Err(_) => Err(CallOutcome::NotDone),
+        },
+        KeyAction::Write(new) => send(session, Txn::new().put(TREE, name, value(new))).await.map(|_| KeyResult::Done),
         KeyAction::Cas { expected, new } => {
             let txn = match expected {
                 Some(expected) => Txn::new().guard_value(TREE, name.clone(), value(expected)),
                 None => Txn::new().guard_missing(TREE, name.clone()),
             };
-            let sent = sender::send(session, txn.put(TREE, name, value(new))).await;
-            (Call::Write, sent.map(|committed| KeyResult::Swapped(committed.guards_held)))
+            send(session, txn.put(TREE, name, value(new))).await.map(|done| KeyResult::Swapped(done.guards_held))
         }
-        KeyAction::Delete => {
-            let sent = sender::send(session, Txn::new().delete(TREE, name)).await;
-            (Call::Write, sent.map(|_| KeyResult::Done))
-        }
+        KeyAction::Delete => send(session, Txn::new().delete(TREE, name)).await.map(|_| KeyResult::Done),
     };
-    shared.timeline.answered(kind, sender::ending(&result), began_us);
+    shared.record(if action == KeyAction::Read { CallKind::Read } else { CallKind::Write }, &result, began_us);
     let known = match (action, &result) {
         (_, Ok(KeyResult::Value(value))) => Some(*value),
         (KeyAction::Write(new) | KeyAction::Cas { new, .. }, Ok(KeyResult::Done | KeyResult::Swapped(true))) => {
@@ -95,15 +84,14 @@ async fn call(
     };
     invoked.complete(match result {
         Ok(result) => Outcome::Ok(result),
-        Err(Told::NotDone) => Outcome::Failed,
-        Err(Told::Unknown | Told::Done) => Outcome::Unknown,
+        Err(CallOutcome::NotDone) => Outcome::Failed,
+        Err(CallOutcome::Unknown | CallOutcome::Done) => Outcome::Unknown,
     });
     Ok(known)
 }
 
-/// A value as a number.
-fn number(value: &[u8]) -> Result<Value, Trouble> {
+fn number(value: &[u8]) -> Result<Value> {
     let bytes = value.try_into();
-    let bytes = bytes.map_err(|_| Trouble::new(format!("a register of {TREE} holds {} bytes, not 8", value.len())))?;
+    let bytes = bytes.map_err(|_| Error::new(format!("a register of {TREE} holds {} bytes, not 8", value.len())))?;
     Ok(Value(u64::from_be_bytes(bytes)))
 }

@@ -1,7 +1,7 @@
 //! The page shows all that there is, and takes nothing for markup.
 
 use super::{About, page};
-use crate::timeline::{Answer, Call, Ending, Gap, Mark, MarkKind, Recorded, RoleChange, Seen};
+use crate::timeline::{Answer, CallKind, Ending, Gap, Mark, MarkKind, Recorded, ReportedRole, RoleChange};
 use crate::verdict::{Judgement, Run, Verdict};
 
 fn run(scenario: &str, lost: u64) -> Run {
@@ -30,7 +30,7 @@ fn run(scenario: &str, lost: u64) -> Run {
         .map(|n| Answer {
             at_us: n * 10_000,
             took_us: 500 + n,
-            call: if n % 2 == 0 { Call::Read } else { Call::Write },
+            call: if n % 2 == 0 { CallKind::Read } else { CallKind::Write },
             ending: if n % 90 == 0 { Ending::Unknown } else { Ending::Done },
         })
         .collect();
@@ -48,10 +48,10 @@ fn run(scenario: &str, lost: u64) -> Run {
                 mark(2_000_000, MarkKind::Whole, "all are there"),
             ],
             roles: vec![
-                role(0, "n1", Seen::Leader),
-                role(0, "n2", Seen::Follower),
-                role(1_000_000, "n1", Seen::Silent),
-                role(1_040_000, "n2", Seen::Leader),
+                role(0, "n1", ReportedRole::Leader),
+                role(0, "n2", ReportedRole::Follower),
+                role(1_000_000, "n1", ReportedRole::Silent),
+                role(1_040_000, "n2", ReportedRole::Leader),
             ],
         },
     }

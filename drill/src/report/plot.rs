@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::html::{escape, time};
 use super::series::Series;
-use crate::timeline::{MarkKind, Recorded, Seen};
+use crate::timeline::{MarkKind, Recorded, ReportedRole};
 
 const WIDTH: f64 = 1160.0;
 const LEFT: f64 = 64.0;
@@ -195,14 +195,14 @@ impl Plot<'_> {
 }
 
 /// The class of a role.
-pub(super) fn class(seen: Seen) -> &'static str {
+pub(super) fn class(seen: ReportedRole) -> &'static str {
     match seen {
-        Seen::Leader => "leader",
-        Seen::Follower => "follower",
-        Seen::Candidate => "candidate",
-        Seen::Learner => "learner",
-        Seen::Outside => "outside",
-        Seen::Silent => "silent",
+        ReportedRole::Leader => "leader",
+        ReportedRole::Follower => "follower",
+        ReportedRole::Candidate => "candidate",
+        ReportedRole::Learner => "learner",
+        ReportedRole::Outside => "outside",
+        ReportedRole::Silent => "silent",
     }
 }
 

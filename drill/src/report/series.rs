@@ -1,6 +1,6 @@
 //! Answers counted by slices of time.
 
-use crate::timeline::{Call, Ending, Recorded};
+use crate::timeline::{CallKind, Ending, Recorded};
 
 /// What was answered in a slice of time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,8 +35,8 @@ impl Series {
             let place = usize::try_from(answer.at_us / slice_us).unwrap_or(usize::MAX).min(count - 1);
             let slice: &mut Slice = &mut slices[place];
             match (answer.ending, answer.call) {
-                (Ending::Done, Call::Write) => slice.writes += 1,
-                (Ending::Done, Call::Read) => slice.reads += 1,
+                (Ending::Done, CallKind::Write) => slice.writes += 1,
+                (Ending::Done, CallKind::Read) => slice.reads += 1,
                 (Ending::Refused | Ending::Unknown, _) => slice.failed += 1,
             }
             if answer.ending == Ending::Done {
@@ -71,10 +71,10 @@ mod tests {
     fn every_answer_is_counted_once() {
         let answer = |at_us, call, ending| Answer { at_us, took_us: at_us / 10, call, ending };
         let answers = vec![
-            answer(10, Call::Write, Ending::Done),
-            answer(49_999, Call::Read, Ending::Done),
-            answer(50_000, Call::Write, Ending::Unknown),
-            answer(120_000, Call::Write, Ending::Done),
+            answer(10, CallKind::Write, Ending::Done),
+            answer(49_999, CallKind::Read, Ending::Done),
+            answer(50_000, CallKind::Write, Ending::Unknown),
+            answer(120_000, CallKind::Write, Ending::Done),
         ];
         let series = Series::of(&Recorded { length_us: 120_000, answers, ..Recorded::default() });
         let counts: Vec<_> = series.slices.iter().map(|s| (s.writes, s.reads, s.failed, s.max_us)).collect();

@@ -1,76 +1,73 @@
-//! Nodes that do not reach each other. Clients still reach all of them: so a leader that is cut off is asked, and must not
-//! answer what is not true any more.
+//! Network partitions between nodes. Clients still reach every node, so a partitioned leader receives reads and must
+//! not return stale data.
 
 use std::fmt;
 use std::time::Duration;
 
+use calamus_harness::Result;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use super::Stage;
-use crate::trouble::Trouble;
+use super::{OUTAGE, Stage};
 
-/// Longer than the longest election timeout of the default settings.
-const CUT: Duration = Duration::from_millis(2_500);
-/// How often a flapping connection breaks, and between two breaks.
+/// How many times a flapping connection breaks, and the time between breaks.
 const FLAPS: u32 = 12;
 const FLAP: Duration = Duration::from_millis(120);
 
 /// The leader is cut off from all others.
-pub(super) async fn leader(stage: &mut Stage) -> Result<(), Trouble> {
+pub(super) async fn leader(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
     let name = stage.cluster.name(leader).to_owned();
     let since = stage.fault(format!("{name}, the leader, is cut off"));
     stage.cluster.links().isolate(&name).await?;
-    stage.holds_and_writes_go_on().await?;
-    stage.for_a_while(CUT / 2).await;
+    stage.wait_for_new_write().await?;
+    stage.for_a_while(OUTAGE / 2).await;
     heal(stage, since).await
 }
 
-/// A follower is cut off. When it comes back, the leader stays in office.
-pub(super) async fn follower(stage: &mut Stage) -> Result<(), Trouble> {
-    let office = stage.office().await?;
-    let follower = stage.draw_other(office.0);
+/// Isolates a follower. Its return must not cause an election.
+pub(super) async fn follower(stage: &mut Stage) -> Result<()> {
+    let leadership = stage.leader_and_term().await?;
+    let follower = stage.draw_other(leadership.0);
     let name = stage.cluster.name(follower).to_owned();
     let since = stage.fault(format!("{name}, a follower, is cut off"));
     stage.cluster.links().isolate(&name).await?;
-    stage.holds_and_writes_go_on().await?;
-    stage.for_a_while(CUT).await;
+    stage.wait_for_new_write().await?;
+    stage.for_a_while(OUTAGE).await;
     heal(stage, since).await?;
-    stage.same_office(office, "a follower that was cut off came back").await
+    stage.check_same_leader(leadership, "a follower that was cut off came back").await
 }
 
-/// What the leader sends does not arrive; what is sent to it does. It cannot lead so, and must be replaced.
-pub(super) async fn one_way(stage: &mut Stage) -> Result<(), Trouble> {
+/// The leader can receive but not send. The others must replace it.
+pub(super) async fn one_way(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
     let name = stage.cluster.name(leader).to_owned();
-    let others: Vec<String> = stage.cluster.others(leader).iter().map(|o| stage.cluster.name(*o).to_owned()).collect();
-    let since = stage.fault(format!("nothing that {name}, the leader, sends arrives"));
-    for other in &others {
-        stage.cluster.links().cut_one_way(&name, other).await?;
+    let since = stage.fault(format!("{name}, the leader, cannot send"));
+    for other in stage.cluster.others(leader) {
+        stage.cluster.links().cut_one_way(&name, stage.cluster.name(other)).await?;
     }
-    stage.holds_and_writes_go_on().await?;
-    stage.for_a_while(CUT / 2).await;
+    stage.wait_for_new_write().await?;
+    stage.for_a_while(OUTAGE / 2).await;
     heal(stage, since).await
 }
 
-/// What is sent to the leader does not arrive; what it sends does. It commits nothing, and keeps the others from electing
-/// until it falls silent.
-pub(super) async fn deaf(stage: &mut Stage) -> Result<(), Trouble> {
+/// The leader can send but not receive. It commits nothing, and its heartbeats prevent an election until it stops
+/// sending them.
+pub(super) async fn deaf(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
     let name = stage.cluster.name(leader).to_owned();
     let names: Vec<String> = stage.cluster.nodes().iter().map(|node| node.name().to_owned()).collect();
-    let since = stage.fault(format!("nothing that is sent to {name}, the leader, arrives"));
-    Cut::Deaf(name).make(stage, &names).await?;
-    stage.holds_and_writes_go_on().await?;
+    let since = stage.fault(format!("{name}, the leader, cannot receive"));
+    Cut::Deaf(name).apply(stage, &names).await?;
+    stage.wait_for_new_write().await?;
     heal(stage, since).await
 }
 
-/// One connection breaks again and again. Nobody is deposed for that.
-pub(super) async fn flap(stage: &mut Stage) -> Result<(), Trouble> {
-    let office = stage.office().await?;
-    let follower = stage.draw_other(office.0);
-    let (from, to) = (stage.cluster.name(office.0).to_owned(), stage.cluster.name(follower).to_owned());
+/// Resets one connection repeatedly. That must not cause an election.
+pub(super) async fn flap(stage: &mut Stage) -> Result<()> {
+    let leadership = stage.leader_and_term().await?;
+    let follower = stage.draw_other(leadership.0);
+    let (from, to) = (stage.cluster.name(leadership.0).to_owned(), stage.cluster.name(follower).to_owned());
     let since =
         stage.fault(format!("connections between {from}, the leader, and {to} break every {} ms", FLAP.as_millis()));
     for _ in 0..FLAPS {
@@ -78,13 +75,13 @@ pub(super) async fn flap(stage: &mut Stage) -> Result<(), Trouble> {
         stage.cluster.links().proxy(&to, &from).reset().await;
         stage.for_a_while(FLAP).await;
     }
-    stage.repair("they hold again");
-    stage.whole(since).await?;
-    stage.same_office(office, "one connection flapped").await
+    stage.repair("the connections are stable again");
+    stage.wait_for_recovery(since).await?;
+    stage.check_same_leader(leadership, "one connection flapped").await
 }
 
-/// A cut drawn by chance.
-pub(super) async fn random(stage: &mut Stage) -> Result<(), Trouble> {
+/// Applies a random partition.
+pub(super) async fn random(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
     let mut names: Vec<String> = stage.cluster.nodes().iter().map(|node| node.name().to_owned()).collect();
     let leader = names[leader].clone();
@@ -99,32 +96,32 @@ pub(super) async fn random(stage: &mut Stage) -> Result<(), Trouble> {
         _ => Cut::All,
     };
     let since = stage.fault(cut.to_string());
-    cut.make(stage, &names).await?;
-    let length = stage.rng.random_range(CUT / 4..CUT);
+    cut.apply(stage, &names).await?;
+    let length = stage.rng.random_range(OUTAGE / 4..OUTAGE);
     if cut != Cut::All {
-        stage.holds_and_writes_go_on().await?;
+        stage.wait_for_new_write().await?;
     }
     stage.for_a_while(length).await;
     heal(stage, since).await
 }
 
-/// Who does not reach whom.
+/// The shape of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Cut {
-    /// This node and all others, both ways.
+    /// Isolates this node in both directions.
     Alone(String),
-    /// These two, both ways.
+    /// Separates these two nodes in both directions.
     Both(String, String),
     /// The first does not reach the second.
     OneWay(String, String),
-    /// Nobody reaches this node.
+    /// No other node reaches this one.
     Deaf(String),
     /// No node reaches another.
     All,
 }
 
 impl Cut {
-    async fn make(&self, stage: &Stage, names: &[String]) -> std::io::Result<()> {
+    async fn apply(&self, stage: &Stage, names: &[String]) -> std::io::Result<()> {
         let links = stage.cluster.links();
         match self {
             Cut::Alone(name) => links.isolate(name).await,
@@ -158,8 +155,8 @@ impl fmt::Display for Cut {
     }
 }
 
-async fn heal(stage: &mut Stage, since: u64) -> Result<(), Trouble> {
+async fn heal(stage: &mut Stage, since: u64) -> Result<()> {
     stage.repair("all nodes reach each other again");
     stage.cluster.heal().await?;
-    stage.whole(since).await
+    stage.wait_for_recovery(since).await
 }

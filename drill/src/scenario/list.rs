@@ -1,94 +1,92 @@
 //! The scenarios by name.
 
+use calamus_harness::Result;
 use futures::future::LocalBoxFuture;
 
 use super::{Stage, changes, cuts, disks, kills, sizes};
-use crate::trouble::Trouble;
 
 /// One round of a scenario.
-type Script = for<'s> fn(&'s mut Stage) -> LocalBoxFuture<'s, Result<(), Trouble>>;
+type Script = for<'s> fn(&'s mut Stage) -> LocalBoxFuture<'s, Result<()>>;
 
-/// What is done to a cluster.
+/// A named fault script.
 #[derive(Clone, Copy)]
 pub struct Scenario {
-    /// How it is called on the command line.
+    /// The name on the command line.
     pub name: &'static str,
-    /// What it is, in words.
+    /// A one-line description.
     pub about: &'static str,
-    /// Whether it belongs to the standard list.
+    /// Whether the scenario runs by default.
     pub standard: bool,
-    /// How many rounds there are if nothing else is said.
+    /// The default number of rounds.
     pub rounds: u32,
-    /// The cluster that it is done to.
-    pub(crate) ground: Ground,
+    pub(crate) topology: Topology,
     pub(crate) script: Script,
 }
 
-/// How the cluster of a scenario begins.
+/// The initial cluster of a scenario.
 #[derive(Clone, Copy)]
-pub(crate) struct Ground {
-    /// How many nodes there are.
+pub(crate) struct Topology {
     pub(crate) nodes: usize,
-    /// Whether nodes reach each other by way of proxies. They cost a hop, so only where they are needed.
+    /// Proxies add a network hop, so only the scenarios that need them have them.
     pub(crate) proxied: bool,
-    /// More flags for the nodes.
+    /// Extra `serve` flags.
     pub(crate) flags: &'static [&'static str],
 }
 
-const DIRECT: Ground = Ground { nodes: 3, proxied: false, flags: &[] };
-const PROXIED: Ground = Ground { proxied: true, ..DIRECT };
-const ALONE: Ground = Ground { nodes: 1, ..DIRECT };
-/// The journal is not kept for long, so that a node that lost everything has to be filled.
-const SHORT_JOURNAL: Ground = Ground { flags: &["--checkpoint-mib", "8", "--retention-mib", "8"], ..DIRECT };
+const DIRECT: Topology = Topology { nodes: 3, proxied: false, flags: &[] };
+const PROXIED: Topology = Topology { proxied: true, ..DIRECT };
+const ALONE: Topology = Topology { nodes: 1, ..DIRECT };
+/// Retains little journal, so that a wiped node must be seeded.
+const SHORT_JOURNAL: Topology = Topology { flags: &["--checkpoint-mib", "8", "--retention-mib", "8"], ..DIRECT };
 
-/// Makes the table readable: a line a scenario.
+/// Keeps the table at one line per scenario.
 macro_rules! scenarios {
-    ($($name:literal, $standard:literal, $rounds:literal, $ground:ident, $script:path, $about:literal;)*) => {
+    ($($name:literal, $standard:literal, $rounds:literal, $topology:ident, $script:path, $about:literal;)*) => {
         &[$(Scenario {
             name: $name,
             about: $about,
             standard: $standard,
             rounds: $rounds,
-            ground: $ground,
+            topology: $topology,
             script: |stage| Box::pin($script(stage)),
         }),*]
     };
 }
 
-/// All of them, in the order in which they are run.
+/// All scenarios, in the order in which they run.
 pub fn all() -> &'static [Scenario] {
     scenarios! {
-        "kill-leader", true, 3, DIRECT, kills::leader, "the leader is killed, and started again";
-        "kill-follower", true, 2, DIRECT, kills::follower, "a follower is killed, and started again";
-        "kill-all", true, 1, DIRECT, kills::all, "all nodes lose their power at once";
-        "freeze-leader", true, 1, DIRECT, kills::freeze_leader, "the leader stands still for longer than an election takes, and goes on";
-        "cut-leader", true, 1, PROXIED, cuts::leader, "the leader reaches no other node, and is reached by none; clients still reach it";
+        "kill-leader", true, 3, DIRECT, kills::leader, "the leader is killed and restarted";
+        "kill-follower", true, 2, DIRECT, kills::follower, "a follower is killed and restarted";
+        "kill-all", true, 1, DIRECT, kills::all, "all nodes lose power at once";
+        "freeze-leader", true, 1, DIRECT, kills::freeze_leader, "the leader is frozen for longer than an election takes";
+        "cut-leader", true, 1, PROXIED, cuts::leader, "the leader is cut off from the other nodes; clients still reach it";
         "cut-follower", true, 1, PROXIED, cuts::follower, "a follower is cut off for longer than an election takes, and comes back";
-        "cut-one-way", true, 1, PROXIED, cuts::one_way, "nothing that the leader sends arrives; what is sent to it does";
-        "deaf-leader", true, 1, PROXIED, cuts::deaf, "nothing that is sent to the leader arrives; what it sends does";
-        "flap", true, 1, PROXIED, cuts::flap, "the connection between the leader and one follower breaks again and again";
-        "cuts", false, 10, PROXIED, cuts::random, "cuts drawn by chance: both ways or one, a minority, the leader alone, all from all";
+        "cut-one-way", true, 1, PROXIED, cuts::one_way, "the leader can receive but not send";
+        "deaf-leader", true, 1, PROXIED, cuts::deaf, "the leader can send but not receive";
+        "flap", true, 1, PROXIED, cuts::flap, "the connection between the leader and one follower breaks repeatedly";
+        "cuts", false, 10, PROXIED, cuts::random, "random partitions: one-way, two-way, a minority, the leader, or all nodes";
         "slow-disk", true, 1, DIRECT, disks::slow, "every sync of the leader takes 80 ms longer";
         "hung-disk", true, 1, DIRECT, disks::hung, "a sync of the leader does not return, for longer than an election takes";
-        "full-disk", true, 1, DIRECT, disks::full, "the leader's disk has no space left, and later has some again";
-        "lost-directory", true, 1, DIRECT, changes::lost_directory, "a follower's directory is gone; it comes back under its name";
-        "rolling-restart", true, 1, DIRECT, changes::rolling_restart, "each node in turn is ended in order, and started again";
+        "full-disk", true, 1, DIRECT, disks::full, "the leader's disk is full for a while";
+        "lost-directory", true, 1, DIRECT, changes::lost_directory, "a follower's directory is lost; it rejoins under its old name";
+        "rolling-restart", true, 1, DIRECT, changes::rolling_restart, "each node in turn shuts down and restarts";
         "transfer", true, 5, DIRECT, changes::transfer, "leadership is handed to another node";
-        "replace", true, 1, DIRECT, changes::replace, "a node is killed for good, and another takes its place";
-        "seed", true, 1, SHORT_JOURNAL, changes::seed, "a node that lost everything is filled while writes go on";
+        "replace", true, 1, DIRECT, changes::replace, "a node is killed permanently and replaced";
+        "seed", true, 1, SHORT_JOURNAL, changes::seed, "a wiped node is seeded while writes continue";
         "grow-and-shrink", false, 1, ALONE, sizes::script, "one node becomes three and five, two are replaced, three are left; with kills in between";
     }
 }
 
-/// Those that are run when none is named.
+/// The scenarios that run by default.
 pub fn standard() -> Vec<Scenario> {
     all().iter().copied().filter(|scenario| scenario.standard).collect()
 }
 
-/// The one with this name.
+/// Finds a scenario by name.
 ///
 /// # Errors
-/// With the names that there are.
+/// If the name is unknown. The message lists the valid names.
 pub fn find(name: &str) -> Result<Scenario, String> {
     let names = || all().iter().map(|scenario| scenario.name).collect::<Vec<_>>().join(", ");
     let found = all().iter().find(|scenario| scenario.name == name);
@@ -106,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_there_once_and_found() {
+    fn names_are_unique_and_found() {
         for scenario in all() {
             assert_eq!(find(scenario.name).unwrap().about, scenario.about);
             assert_eq!(all().iter().filter(|other| other.name == scenario.name).count(), 1, "{scenario:?}");

@@ -1,23 +1,24 @@
-//! Scenarios: what is done to a cluster under load, and what must be so afterwards.
+//! Scenarios: the faults that a drill injects into a cluster under load.
 //!
-//! A scenario is a script of one round: a fault, what must go on meanwhile, its repair, and the wait until all copies are
-//! there again. It may be run many times in a row on one cluster. The load runs all the time; [`run`] judges what it saw.
+//! A scenario's script is one round. It injects a fault, checks that the cluster keeps working, removes the fault, and
+//! waits until all replicas have recovered. [`run`] repeats the script on one cluster under a continuous load, and then
+//! checks the load's records.
 //!
 //! ```text
 //! list      the scenarios by name
-//! stage     what a script works with
-//! kills, cuts, disks, changes   the scripts, by what they break
-//! sizes     a cluster that grows and shrinks
-//! run       a scenario from the start of its cluster to its verdict
-//! running   drills of a cluster that is in use
-//! judge     what the clients were told against what is there
-//! watch     who leads when, as the nodes say
+//! stage     the interface for scripts
+//! kills, cuts, disks, changes   the scripts, by kind of fault
+//! sizes     the script that grows and shrinks a cluster
+//! run       runs a scenario on a scratch cluster
+//! running   drills a cluster that is in use
+//! check     compares the clients' records with the final data
+//! watch     polls the roles of the nodes
 //! ```
 
 mod changes;
+mod check;
 mod cuts;
 mod disks;
-mod judge;
 mod kills;
 mod list;
 mod run;
@@ -26,7 +27,16 @@ mod sizes;
 mod stage;
 mod watch;
 
+use std::time::Duration;
+
 pub use list::{Scenario, all, find, standard};
 pub use run::{Settings, run};
 pub use running::{RunningCluster, run_running};
 pub use stage::Stage;
+
+/// How long the load runs before the first fault and after the last.
+pub(crate) const QUIET: Duration = Duration::from_secs(1);
+/// The pause between rounds, which separates them in a plot.
+pub(crate) const STEADY: Duration = Duration::from_millis(400);
+/// How long a freeze or partition lasts: longer than the longest default election timeout.
+const OUTAGE: Duration = Duration::from_millis(2_500);

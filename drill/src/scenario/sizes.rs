@@ -1,47 +1,41 @@
-//! A cluster that grows from one node to three and to five, gets two of its nodes replaced, and shrinks to three.
+//! Grows a cluster from one node to three and five, replaces two nodes, and shrinks it to three.
 //!
-//! Between the steps nodes are killed and started again: the leader, a follower, and each node that joins, while it is a
-//! learner that is being filled. One of the two that are replaced is dead, the other one leads.
+//! Between the steps the script kills and restarts the leader and a follower. It also kills each new node while that
+//! node is still a learner. The first replaced node is dead, and the second is the leader.
 
 use std::time::Duration;
 
 use calamus_client::proto::{AddRequest, Aim, ReplaceRequest};
+use calamus_harness::{Context, Error, LIMIT, Result};
 
 use super::{Stage, changes, kills};
-use crate::trouble::Trouble;
 
-/// What there is before the first node joins, in bytes, beside what the load writes.
+/// The data written before the first node joins, in addition to the load.
 const FILLING_BYTES: usize = 16 << 20;
-/// Between two questions whether a replacement has happened.
-const LOOK: Duration = Duration::from_millis(20);
-/// What is agreed on happens by itself within this.
-const LIMIT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(20);
 
-/// All of it.
-pub(super) async fn script(stage: &mut Stage) -> Result<(), Trouble> {
-    stage.note(format!("{} MiB are written", FILLING_BYTES >> 20));
+/// Runs the whole sequence once.
+pub(super) async fn script(stage: &mut Stage) -> Result<()> {
     changes::fill(stage, FILLING_BYTES).await?;
     for size in [3, 5] {
-        while size_of(stage) < size {
-            let since = stage.note(format!("a node joins {}", size_of(stage)));
+        while stage.cluster.members().len() < size {
+            let since = stage.note(format!("a node joins a cluster of {}", stage.cluster.members().len()));
             let new = killed_while_it_joins(stage).await?;
-            let promoted = stage.client.cluster().promote(stage.cluster.name(new)).await;
-            promoted.map_err(|error| Trouble::during("it was not promoted", error))?;
+            stage.client.cluster().promote(stage.cluster.name(new)).await.context("cannot promote the new node")?;
             votes(stage, new).await?;
-            stage.whole(since).await?;
+            stage.wait_for_recovery(since).await?;
         }
         kills::leader(stage).await?;
         kills::follower(stage).await?;
     }
-    let leader = stage.cluster.leader().await?;
-    let dead = stage.draw_other(leader);
-    stage.fault(format!("kill -9 {}, for good", stage.cluster.name(dead)));
+    let dead = stage.draw_follower().await?;
+    stage.fault(format!("kill -9 {}, permanently", stage.cluster.name(dead)));
     stage.cluster.kill(dead);
-    replace(stage, dead, Old::IsDead).await?;
+    replace(stage, dead).await?;
     kills::leader(stage).await?;
     let leader = stage.cluster.leader().await?;
-    replace(stage, leader, Old::Lives).await?;
-    while size_of(stage) > 3 {
+    replace(stage, leader).await?;
+    while stage.cluster.members().len() > 3 {
         kills::leader(stage).await?;
         remove_one(stage).await?;
         kills::follower(stage).await?;
@@ -49,13 +43,8 @@ pub(super) async fn script(stage: &mut Stage) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// How many nodes belong to the cluster.
-fn size_of(stage: &Stage) -> usize {
-    stage.cluster.nodes().iter().filter(|node| node.belongs()).count()
-}
-
-/// Starts a node that joins as a learner, kills it once it is one, and starts it again. Returns its number.
-async fn killed_while_it_joins(stage: &mut Stage) -> Result<usize, Trouble> {
+/// Starts a learner, kills it once it is a member, and restarts it. Returns its number.
+async fn killed_while_it_joins(stage: &mut Stage) -> Result<usize> {
     let host = stage.cluster.leader().await?;
     let new = stage.cluster.grow_learner(host)?;
     stage.watch_nodes();
@@ -63,23 +52,15 @@ async fn killed_while_it_joins(stage: &mut Stage) -> Result<usize, Trouble> {
     stage.fault(format!("kill -9 {}, which joins", stage.cluster.name(new)));
     stage.cluster.kill(new);
     if status.voter {
-        stage.finding(format!("{} votes, and nobody has said that it may", stage.cluster.name(new)));
+        stage.finding(format!("{} votes although it was not promoted", stage.cluster.name(new)));
     }
-    stage.repair(format!("{} is started again", stage.cluster.name(new)));
-    stage.cluster.restart(new)?;
+    stage.restart(new)?;
     stage.cluster.admitted(new).await?;
     Ok(new)
 }
 
-/// What is known of a node that is replaced.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Old {
-    IsDead,
-    Lives,
-}
-
-/// Puts a new node in the place of `old`, which does not belong to the cluster then.
-async fn replace(stage: &mut Stage, old: usize, state: Old) -> Result<(), Trouble> {
+/// Replaces `old`, dead or alive, with a new node.
+async fn replace(stage: &mut Stage, old: usize) -> Result<()> {
     let old_name = stage.cluster.name(old).to_owned();
     let new = killed_while_it_joins(stage).await?;
     let status = stage.cluster.admitted(new).await?;
@@ -94,23 +75,23 @@ async fn replace(stage: &mut Stage, old: usize, state: Old) -> Result<(), Troubl
             replace: false,
             cluster_id: status.cluster_id,
         }),
-        old_may_be_alive: state == Old::Lives,
+        old_may_be_alive: stage.cluster.nodes()[old].process().is_some(),
     };
     let done = async {
         while !stage.client.cluster().replace(request.clone()).await?.done {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL).await;
         }
         Ok::<(), calamus_client::TxnError>(())
     };
     let done = tokio::time::timeout(LIMIT, done).await;
-    let done = done.map_err(|_| Trouble::new(format!("{old_name} was not replaced in {} s", LIMIT.as_secs())))?;
-    done.map_err(|error| Trouble::during(format!("{old_name} was not replaced"), error))?;
+    let done = done.map_err(|_| Error::new(format!("{old_name} was not replaced in {} s", LIMIT.as_secs())))?;
+    done.context(format!("{old_name} was not replaced"))?;
     votes(stage, new).await?;
     retire(stage, old, since).await
 }
 
-/// Waits until a node that joined votes, and says how it came by what it has.
-async fn votes(stage: &mut Stage, new: usize) -> Result<(), Trouble> {
+/// Waits until a new node votes, and records whether it was seeded or caught up from the log.
+async fn votes(stage: &mut Stage, new: usize) -> Result<()> {
     stage.cluster.joined(new).await?;
     let status = stage.cluster.admitted(new).await?;
     let name = stage.cluster.name(new).to_owned();
@@ -121,23 +102,21 @@ async fn votes(stage: &mut Stage, new: usize) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Takes a follower out.
-async fn remove_one(stage: &mut Stage) -> Result<(), Trouble> {
-    let leader = stage.cluster.leader().await?;
-    let node = stage.draw_other(leader);
+/// Removes a follower.
+async fn remove_one(stage: &mut Stage) -> Result<()> {
+    let node = stage.draw_follower().await?;
     let name = stage.cluster.name(node).to_owned();
     let since = stage.note(format!("{name} is removed"));
-    let removed = stage.client.cluster().remove(&name, "").await;
-    let members = removed.map_err(|error| Trouble::during(format!("{name} was not removed"), error))?;
+    let members = stage.client.cluster().remove(&name, "").await.context(format!("cannot remove {name}"))?;
     if members.iter().any(|member| member.name == name) {
-        stage.finding(format!("{name} was removed and is a member all the same"));
+        stage.finding(format!("{name} was removed but is still a member"));
     }
     retire(stage, node, since).await
 }
 
-/// A node that belongs to the cluster no more ends, and is not compared.
-async fn retire(stage: &mut Stage, node: usize, since: u64) -> Result<(), Trouble> {
+/// Stops a removed node and excludes it from the final comparison.
+async fn retire(stage: &mut Stage, node: usize, since: u64) -> Result<()> {
     stage.cluster.forget(node)?;
     stage.watch_nodes();
-    stage.whole(since).await
+    stage.wait_for_recovery(since).await
 }

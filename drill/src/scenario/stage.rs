@@ -1,60 +1,57 @@
-//! What a script works with: the cluster, the clock, and words for what is done and waited for.
+//! The interface for scripts: the cluster, the timeline and common waits.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_client::Client;
+use calamus_harness::{Cluster, Result, Wait};
 use rand::rngs::SmallRng;
 
-use super::watch::Watched;
-use crate::scratch::Scratch;
+use super::STEADY;
+use super::watch::RolePoller;
 use crate::timeline::{MarkKind, Timeline};
-use crate::trouble::Trouble;
 
-/// For so long nothing is done between two rounds, so that a plot shows where one ends.
-const STEADY: Duration = Duration::from_millis(400);
-/// After a fault that a quorum outlives, a write is acknowledged within this, or it is a finding.
-const WRITES: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(2);
+/// If a quorum survives a fault, writes must resume within this time.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
 
-/// A cluster under load, and what is noted of it.
+/// A cluster under load, and the observations of its script.
 pub struct Stage {
     /// The cluster.
-    pub cluster: Scratch,
-    /// What happens.
+    pub cluster: Cluster,
+    /// The events so far.
     pub timeline: Arc<Timeline>,
-    /// For what is drawn by chance.
+    /// The source of random choices.
     pub rng: SmallRng,
-    /// A client of the cluster for changes of it.
+    /// A client for administrative calls.
     pub client: Client,
-    pub(super) watched: Watched,
+    pub(super) poller: RolePoller,
     pub(super) redundancy_us: Vec<u64>,
     pub(super) findings: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
 impl Stage {
-    /// Notes a fault, just before it is made. Returns when.
+    /// Records a fault just before it is injected. Returns the time.
     pub fn fault(&self, what: impl Into<String>) -> u64 {
         self.timeline.mark(MarkKind::Fault, what)
     }
 
-    /// Notes that something is put right.
+    /// Records that a fault is removed. Returns the time.
     pub fn repair(&self, what: impl Into<String>) -> u64 {
         self.timeline.mark(MarkKind::Repair, what)
     }
 
-    /// Notes what is no fault and no repair.
+    /// Records any other event. Returns the time.
     pub fn note(&self, what: impl Into<String>) -> u64 {
         self.timeline.mark(MarkKind::Note, what)
     }
 
-    /// Something that should not be.
+    /// Records a failure, which makes the verdict bad.
     pub fn finding(&mut self, what: impl Into<String>) {
         self.findings.push(what.into());
     }
 
-    /// Something worth saying.
+    /// Adds a note that does not affect the verdict.
     pub fn remark(&mut self, what: impl Into<String>) {
         self.notes.push(what.into());
     }
@@ -62,84 +59,76 @@ impl Stage {
     /// Waits until a write that began after `since_us` is acknowledged.
     ///
     /// # Errors
-    /// When none is for long.
-    pub async fn writes_go_on(&mut self, since_us: u64) -> Result<(), Trouble> {
-        let waited = async {
-            while !self.timeline.wrote_since(since_us) {
-                tokio::time::sleep(LOOK).await;
-            }
-        };
-        tokio::time::timeout(WRITES, waited).await.map_err(|_| {
-            Trouble::new(format!(
-                "no write was acknowledged within {} s of a fault that a quorum outlives",
-                WRITES.as_secs()
-            ))
-        })
+    /// On timeout.
+    pub async fn wait_for_write(&mut self, since_us: u64) -> Result<()> {
+        self.timeline.wait_for_write(since_us, FAILOVER_LIMIT).await
     }
 
-    /// The fault holds now: waits until a write that began after this moment is acknowledged. A mark is made before its fault,
-    /// and writes of between the two say nothing.
+    /// Waits until a write that begins after this call is acknowledged. Call it once a fault is in effect: a write
+    /// between the fault's mark and the fault itself proves nothing.
     ///
     /// # Errors
-    /// When none is for long.
-    pub async fn holds_and_writes_go_on(&mut self) -> Result<(), Trouble> {
-        self.writes_go_on(self.timeline.now_us()).await
+    /// On timeout.
+    pub async fn wait_for_new_write(&mut self) -> Result<()> {
+        self.wait_for_write(self.timeline.now_us()).await
     }
 
-    /// Waits until every node is there, votes and has caught up; the time since `since_us` is what full redundancy took.
+    /// Waits until every node votes and has caught up. Records the time since `since_us` as the recovery time.
     ///
     /// # Errors
-    /// When that is not so for long.
-    pub async fn whole(&mut self, since_us: u64) -> Result<(), Trouble> {
+    /// On timeout.
+    pub async fn wait_for_recovery(&mut self, since_us: u64) -> Result<()> {
         self.cluster.redundant().await?;
-        // Also when nothing can be written for a while after the nodes are there.
-        let there = self.timeline.now_us();
-        self.writes_go_on(there).await?;
+        // Writes can remain blocked for a while after all nodes are back.
+        self.wait_for_new_write().await?;
         let at = self.timeline.mark(MarkKind::Whole, "all nodes vote and have caught up");
         self.redundancy_us.push(at - since_us);
         Ok(())
     }
 
-    /// Lets the load run.
+    /// Lets the load run between two rounds.
     pub async fn steady(&self) {
         tokio::time::sleep(STEADY).await;
     }
 
-    /// Lets the load run for so long.
+    /// Lets the load run for `time`.
     pub async fn for_a_while(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
 
-    /// Waits until another node than `node` leads.
+    /// Waits until a node other than `node` leads.
     ///
     /// # Errors
-    /// When none does for long.
-    pub async fn another_leads(&mut self, node: usize) -> Result<usize, Trouble> {
-        let waited = async {
-            loop {
-                if let Some(leader) = self.cluster.leader_now().await
-                    && leader != node
-                {
-                    return leader;
-                }
-                tokio::time::sleep(LOOK).await;
+    /// On timeout.
+    pub async fn another_leads(&mut self, node: usize) -> Result<usize> {
+        let wait = Wait::until(format!("another node takes over from {}", self.cluster.name(node)));
+        let wait = wait.at_most(FAILOVER_LIMIT).every_ms(2);
+        loop {
+            match self.cluster.leader_now().await {
+                Some(leader) if leader != node => return Ok(leader),
+                _ => wait.pause().await?,
             }
-        };
-        let name = self.cluster.name(node).to_owned();
-        tokio::time::timeout(WRITES, waited)
-            .await
-            .map_err(|_| Trouble::new(format!("no other node than {name} leads after {} s", WRITES.as_secs())))
+        }
     }
 
-    /// The nodes as they are now are those that are watched.
+    /// Updates the set of nodes whose roles are polled, after a membership change.
     pub fn watch_nodes(&self) {
-        self.watched.set(self.cluster.nodes());
+        self.poller.set(self.cluster.members().iter().map(|node| (node.name(), node.address())));
     }
-}
 
-/// What scripts ask of the nodes.
-impl Stage {
-    /// A running node other than `node`, by chance.
+    /// Picks a random running follower.
+    pub(super) async fn draw_follower(&mut self) -> Result<usize> {
+        let leader = self.cluster.leader().await?;
+        Ok(self.draw_other(leader))
+    }
+
+    /// Restarts a stopped node and records that as a repair.
+    pub(super) fn restart(&mut self, node: usize) -> Result<()> {
+        self.repair(format!("{} restarts", self.cluster.name(node)));
+        self.cluster.restart(node)
+    }
+
+    /// Picks a random running node other than `node`.
     pub fn draw_other(&mut self, node: usize) -> usize {
         use rand::seq::IndexedRandom;
         let running = |other: &usize| self.cluster.nodes()[*other].process().is_some();
@@ -147,11 +136,11 @@ impl Stage {
         *others.choose(&mut self.rng).expect("another node runs")
     }
 
-    /// The term in which somebody leads, and who: asked until there is an answer, since one that is slow says nothing.
+    /// Returns the leader and its term. Retries if the leader is slow to respond.
     ///
     /// # Errors
-    /// When nobody leads for long.
-    pub async fn office(&mut self) -> Result<(usize, u64), Trouble> {
+    /// If no leader appears.
+    pub async fn leader_and_term(&mut self) -> Result<(usize, u64)> {
         loop {
             let leader = self.cluster.leader().await?;
             if let Some(status) = self.cluster.nodes()[leader].status().await {
@@ -160,15 +149,15 @@ impl Stage {
         }
     }
 
-    /// It is a finding if somebody else leads than before, or in another term: there was an election for nothing.
+    /// Records a finding if the leader or the term has changed since `before`.
     ///
     /// # Errors
-    /// When nobody leads for long.
-    pub async fn same_office(&mut self, before: (usize, u64), after: &str) -> Result<(), Trouble> {
-        let now = self.office().await?;
+    /// If no leader appears.
+    pub async fn check_same_leader(&mut self, before: (usize, u64), after: &str) -> Result<()> {
+        let now = self.leader_and_term().await?;
         if now != before {
             let name = |(node, term): (usize, u64)| format!("{} led term {term}", self.cluster.name(node));
-            let what = format!("{after}: {} before, and {} then: an election for nothing", name(before), name(now));
+            let what = format!("{after}: first {}, then {}: an unnecessary election", name(before), name(now));
             self.finding(what);
         }
         Ok(())

@@ -1,63 +1,45 @@
-//! Who leads when, as the nodes say: asked ten times a second, beside everything else.
+//! Polls the role of each node in the background and records it in the timeline.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_proto::v1::cluster_client::ClusterClient;
-use calamus_proto::v1::{Role, StatusRequest};
+use calamus_harness::{lazy_channel, node_status};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::scratch::Node;
-use crate::timeline::{Seen, Timeline};
+use crate::timeline::{ReportedRole, Timeline};
 
-/// Between two questions.
-const EVERY: Duration = Duration::from_millis(100);
-/// Who does not answer within this is silent.
-const ANSWER: Duration = Duration::from_millis(250);
+const INTERVAL: Duration = Duration::from_millis(100);
+/// A node that takes longer to respond is recorded as silent.
+const TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Whom to ask: names and connections.
+/// The name of each polled node, and a connection to it.
 #[derive(Clone, Default)]
-pub(super) struct Watched(Arc<Mutex<Vec<(String, Channel)>>>);
+pub(super) struct RolePoller(Arc<Mutex<Vec<(String, Channel)>>>);
 
-impl Watched {
-    /// From now on, these.
-    pub(super) fn set(&self, nodes: &[Node]) {
-        let places = nodes.iter().filter(|node| !node.is_retired());
-        self.set_places(places.map(|node| (node.name().to_owned(), node.address().to_owned())));
+impl RolePoller {
+    /// Replaces the polled nodes, which are given by name and address.
+    pub(super) fn set<'a>(&self, nodes: impl Iterator<Item = (&'a str, &'a str)>) {
+        let connect = |(name, address): (&str, &str)| Some((name.to_owned(), lazy_channel(address, TIMEOUT).ok()?));
+        *self.0.lock() = nodes.filter_map(connect).collect();
     }
 
-    /// From now on, those at these addresses.
-    pub(super) fn set_places(&self, places: impl IntoIterator<Item = (String, String)>) {
-        let channel = |(name, address): (String, String)| {
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-            Some((name, endpoint.connect_timeout(ANSWER).tcp_nodelay(true).connect_lazy()))
-        };
-        *self.0.lock() = places.into_iter().filter_map(channel).collect();
-    }
-
-    /// Asks until the handle is aborted.
+    /// Polls until the returned task is aborted.
     pub(super) fn run(&self, timeline: Arc<Timeline>) -> JoinHandle<()> {
-        let watched = self.clone();
+        let poller = self.clone();
         tokio::spawn(async move {
-            let mut tick = tokio::time::interval(EVERY);
+            let mut tick = tokio::time::interval(INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 tick.tick().await;
-                let places = watched.0.lock().clone();
-                let asked = places.into_iter().map(|(name, channel)| async { (name, ask(channel).await) });
-                for (name, seen) in futures::future::join_all(asked).await {
-                    timeline.saw(&name, seen);
+                let nodes = poller.0.lock().clone();
+                let polls =
+                    nodes.into_iter().map(|(name, channel)| async { (name, node_status(channel, TIMEOUT).await) });
+                for (name, status) in futures::future::join_all(polls).await {
+                    timeline.saw(&name, ReportedRole::of(status.and_then(|status| status.role.try_into().ok())));
                 }
             }
         })
     }
-}
-
-async fn ask(channel: Channel) -> Seen {
-    let mut client = ClusterClient::new(channel);
-    let answer = tokio::time::timeout(ANSWER, client.status(StatusRequest { all_nodes: false })).await;
-    let status = answer.ok().and_then(Result::ok).and_then(|answer| answer.into_inner().node);
-    Seen::of(status.and_then(|status| Role::try_from(status.role).ok()))
 }

@@ -1,32 +1,31 @@
-//! Gaps: how long nothing was done after a fault.
+//! Measures how long the cluster was unavailable after each fault.
 //!
-//! The gap of a fault is the longest time without an answer of a kind from the fault on, until all was whole again or the next
-//! fault came. Time before the fault does not count. So it is not "the first answer after the fault", which may have been on
-//! its way already when the fault came.
+//! The gap of a fault is the longest time without a successful response, from the fault until full recovery or the next
+//! fault. The time to the first response would be misleading, because that response may have been in flight already.
 
 use serde::Serialize;
 
-use super::{Call, Ending, MarkKind, Recorded};
+use super::{CallKind, Ending, MarkKind, Recorded};
 
-/// The gaps of all faults of a drill, in microseconds.
+/// The distribution of the gaps of a drill, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Gap {
-    /// How many there were.
+    /// The number of gaps, one per fault.
     pub faults: usize,
-    /// Half of them were not longer.
+    /// The median.
     pub p50_us: u64,
-    /// 99 of 100 were not longer.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// The longest.
+    /// The maximum.
     pub max_us: u64,
 }
 
 impl Gap {
-    /// Of these, in microseconds and any order.
+    /// Summarizes gaps that are given in microseconds, in any order.
     pub fn of(mut gaps: Vec<u64>) -> Gap {
         gaps.sort_unstable();
         let at = |share: f64| {
-            // The least that at least this share of them does not exceed.
+            // The nearest-rank percentile.
             let place = (gaps.len() as f64 * share).ceil() as usize;
             gaps.get(place.saturating_sub(1)).copied().unwrap_or(0)
         };
@@ -34,8 +33,8 @@ impl Gap {
     }
 }
 
-/// The gaps in the answers of one kind.
-pub fn gaps(recorded: &Recorded, call: Call) -> Gap {
+/// Computes the gaps between successful calls of one kind.
+pub fn gaps(recorded: &Recorded, call: CallKind) -> Gap {
     let done: Vec<u64> = recorded
         .answers
         .iter()
@@ -51,7 +50,7 @@ pub fn gaps(recorded: &Recorded, call: Call) -> Gap {
     Gap::of(gaps.collect())
 }
 
-/// The longest time between two answers, of which the second comes after `from`, and the first before `to`.
+/// The longest interval between responses that overlaps `from..to`. Time before `from` does not count.
 fn longest(done: &[u64], from: u64, to: u64) -> u64 {
     let first = done.partition_point(|at| *at <= from);
     let mut last = from;
@@ -63,7 +62,7 @@ fn longest(done: &[u64], from: u64, to: u64) -> u64 {
             return longest;
         }
     }
-    // No answer came any more.
+    // There is no later response.
     longest.max(to.saturating_sub(last))
 }
 
@@ -73,7 +72,7 @@ mod tests {
     use super::*;
 
     fn recorded(writes: &[u64], marks: &[(u64, MarkKind)], length_us: u64) -> Recorded {
-        let answer = |at_us: &u64| Answer { at_us: *at_us, took_us: 1, call: Call::Write, ending: Ending::Done };
+        let answer = |at_us: &u64| Answer { at_us: *at_us, took_us: 1, call: CallKind::Write, ending: Ending::Done };
         let mark = |(at_us, kind): &(u64, MarkKind)| Mark { at_us: *at_us, kind: *kind, what: String::new() };
         Recorded {
             length_us,
@@ -84,19 +83,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_on_its_way_when_the_fault_came_does_not_end_the_gap() {
+    fn a_response_in_flight_at_the_fault_does_not_end_the_gap() {
         let found = recorded(&[90, 101, 160, 170, 300], &[(100, MarkKind::Fault), (180, MarkKind::Whole)], 400);
-        // From 101 to 160; from 170 to 300 also begins before all is whole.
-        assert_eq!(gaps(&found, Call::Write).max_us, 130);
+        // The interval from 170 to 300 counts, because it begins before the recovery.
+        assert_eq!(gaps(&found, CallKind::Write).max_us, 130);
         let found = recorded(&[90, 101, 160, 181, 300], &[(100, MarkKind::Fault), (180, MarkKind::Whole)], 400);
-        assert_eq!(gaps(&found, Call::Write).max_us, 59);
-        assert_eq!(gaps(&found, Call::Read).max_us, 80, "no read at all");
+        assert_eq!(gaps(&found, CallKind::Write).max_us, 59);
+        assert_eq!(gaps(&found, CallKind::Read).max_us, 80, "no read at all");
     }
 
     #[test]
-    fn time_before_the_fault_does_not_count_and_the_end_ends_a_gap() {
+    fn time_before_the_fault_does_not_count_and_a_gap_ends_with_the_drill() {
         let found = recorded(&[10], &[(100, MarkKind::Fault)], 150);
-        assert_eq!(gaps(&found, Call::Write), Gap { faults: 1, p50_us: 50, p99_us: 50, max_us: 50 });
+        assert_eq!(gaps(&found, CallKind::Write), Gap { faults: 1, p50_us: 50, p99_us: 50, max_us: 50 });
     }
 
     #[test]
@@ -104,9 +103,9 @@ mod tests {
         let marks = (0..100).flat_map(|n| [(n * 1000, MarkKind::Fault), (n * 1000 + 900, MarkKind::Whole)]);
         let marks: Vec<_> = marks.collect();
         let writes: Vec<u64> = (0..100).flat_map(|n| [n * 1000 + n + 1, n * 1000 + 901]).collect();
-        let found = gaps(&recorded(&writes, &marks, 100_000), Call::Write);
+        let found = gaps(&recorded(&writes, &marks, 100_000), CallKind::Write);
         assert_eq!((found.faults, found.max_us), (100, 900));
         let all: Vec<u64> = (0..100_000).collect();
-        assert_eq!(gaps(&recorded(&all, &marks, 100_000), Call::Write).max_us, 1);
+        assert_eq!(gaps(&recorded(&all, &marks, 100_000), CallKind::Write).max_us, 1);
     }
 }

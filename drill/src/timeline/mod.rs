@@ -1,26 +1,31 @@
-//! What happened in a drill, and when: answers, faults, and who led.
+//! Records when the responses, faults and role changes of a drill happened.
 //!
-//! Times are microseconds since the timeline began, by the monotonic clock of this process. Everything that a verdict says
-//! of gaps, and that a report draws, is read off it.
+//! Times are microseconds since the start of the timeline, on the monotonic clock of this process. The gaps in a
+//! verdict and the plots in a report are computed from the timeline.
 
 mod gaps;
 mod roles;
 
 use std::time::{Duration, Instant};
 
+use calamus_harness::{Result, Wait};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 pub use gaps::{Gap, gaps};
-pub use roles::{RoleChange, Seen};
+pub use roles::{ReportedRole, RoleChange};
 
-/// What kind of call was answered.
+#[doc(hidden)]
+#[deprecated(note = "use `CallKind` and `ReportedRole`")]
+pub use self::{CallKind as Call, ReportedRole as Seen};
+
+/// Whether a call writes or reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Call {
-    /// It changed something.
+pub enum CallKind {
+    /// The call can change data.
     Write,
-    /// It did not.
+    /// The call only reads.
     Read,
 }
 
@@ -28,53 +33,53 @@ pub enum Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ending {
-    /// As it should.
+    /// The call succeeded.
     Done,
-    /// It was certainly not done.
+    /// The call certainly had no effect.
     Refused,
-    /// Nobody knows.
+    /// The call may or may not have had an effect.
     Unknown,
 }
 
-/// A call that ended.
+/// A completed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Answer {
-    /// When it ended.
+    /// When the call ended.
     pub at_us: u64,
-    /// How long it took, with all attempts.
+    /// The latency, including retries.
     pub took_us: u64,
-    /// Of which kind it was.
-    pub call: Call,
-    /// How it ended.
+    /// Whether the call was a write or a read.
+    pub call: CallKind,
+    /// How the call ended.
     pub ending: Ending,
 }
 
-/// What a mark stands for.
+/// The meaning of a [`Mark`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MarkKind {
-    /// Something was broken.
+    /// A fault was injected.
     Fault,
-    /// It was put right again.
+    /// The fault was removed.
     Repair,
-    /// All copies are there again.
+    /// All replicas have recovered.
     Whole,
-    /// Else.
+    /// Any other event.
     Note,
 }
 
-/// Something that the drill did or saw.
+/// An action or observation of the drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Mark {
-    /// When.
+    /// When it happened.
     pub at_us: u64,
-    /// What it stands for.
+    /// The kind of event.
     pub kind: MarkKind,
-    /// In words.
+    /// A description for people.
     pub what: String,
 }
 
-/// All of it.
+/// The events of a running drill. All its tasks record into one timeline.
 #[derive(Debug)]
 pub struct Timeline {
     began: Instant,
@@ -83,16 +88,16 @@ pub struct Timeline {
     roles: Mutex<Vec<RoleChange>>,
 }
 
-/// All of it, after the end.
+/// A copy of a [`Timeline`]'s events.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Recorded {
-    /// How long it took.
+    /// The duration of the drill.
     pub length_us: u64,
-    /// In order of their ends.
+    /// The calls, ordered by their end.
     pub answers: Vec<Answer>,
-    /// In order.
+    /// The marks, in time order.
     pub marks: Vec<Mark>,
-    /// In order.
+    /// The role changes, in time order.
     pub roles: Vec<RoleChange>,
 }
 
@@ -103,18 +108,18 @@ impl Default for Timeline {
 }
 
 impl Timeline {
-    /// Microseconds since it began.
+    /// Microseconds since the start.
     pub fn now_us(&self) -> u64 {
-        micros(self.began.elapsed())
+        u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// A call that began at `began_us` has ended now.
-    pub fn answered(&self, call: Call, ending: Ending, began_us: u64) {
+    /// Records that a call which began at `began_us` has just ended.
+    pub fn answered(&self, call: CallKind, ending: Ending, began_us: u64) {
         let at_us = self.now_us();
         self.answers.lock().push(Answer { at_us, took_us: at_us.saturating_sub(began_us), call, ending });
     }
 
-    /// Notes something. Returns when that was.
+    /// Records an event and returns its time.
     pub fn mark(&self, kind: MarkKind, what: impl Into<String>) -> u64 {
         let mut marks = self.marks.lock();
         let at_us = self.now_us();
@@ -122,8 +127,8 @@ impl Timeline {
         at_us
     }
 
-    /// Notes what was seen of a node, if it is another thing than before.
-    pub fn saw(&self, node: &str, seen: Seen) {
+    /// Records a node's role if it has changed.
+    pub fn saw(&self, node: &str, seen: ReportedRole) {
         let mut roles = self.roles.lock();
         let last = roles.iter().rev().find(|change| change.node == node).map(|change| change.seen);
         if last != Some(seen) {
@@ -131,8 +136,8 @@ impl Timeline {
         }
     }
 
-    /// What was seen last of each node, in order of name.
-    pub fn roles_now(&self) -> Vec<(String, Seen)> {
+    /// The latest role of each node, ordered by name.
+    pub fn roles_now(&self) -> Vec<(String, ReportedRole)> {
         let mut now = std::collections::BTreeMap::new();
         for change in &*self.roles.lock() {
             now.insert(change.node.clone(), change.seen);
@@ -140,15 +145,15 @@ impl Timeline {
         now.into_iter().collect()
     }
 
-    /// How many calls of this kind were done since `since_us`, and the last words.
+    /// Summarizes the calls that have ended since `since_us`.
     pub fn so_far(&self, since_us: u64) -> SoFar {
         let answers = self.answers.lock();
         let recent = answers.iter().rev().take_while(|answer| answer.at_us >= since_us);
         let mut so_far = SoFar::default();
         for answer in recent {
             match (answer.ending, answer.call) {
-                (Ending::Done, Call::Write) => so_far.writes += 1,
-                (Ending::Done, Call::Read) => so_far.reads += 1,
+                (Ending::Done, CallKind::Write) => so_far.writes += 1,
+                (Ending::Done, CallKind::Read) => so_far.reads += 1,
                 (Ending::Refused, _) => so_far.refused += 1,
                 (Ending::Unknown, _) => so_far.unknown += 1,
             }
@@ -159,14 +164,23 @@ impl Timeline {
         so_far
     }
 
-    /// Whether a write was acknowledged that ended after `since_us`, and began after it, too.
+    /// Whether any write that began at or after `since_us` has been acknowledged.
     pub fn wrote_since(&self, since_us: u64) -> bool {
         let answers = self.answers.lock();
         let mut recent = answers.iter().rev().take_while(|answer| answer.at_us >= since_us);
-        recent.any(|a| a.call == Call::Write && a.ending == Ending::Done && a.at_us - a.took_us >= since_us)
+        recent.any(|a| a.call == CallKind::Write && a.ending == Ending::Done && a.at_us - a.took_us >= since_us)
     }
 
-    /// All that was noted, in order.
+    /// Waits at most `limit` for [`Timeline::wrote_since`].
+    pub(crate) async fn wait_for_write(&self, since_us: u64, limit: Duration) -> Result<()> {
+        let wait = Wait::until("a write is acknowledged").at_most(limit).every_ms(2);
+        while !self.wrote_since(since_us) {
+            wait.pause().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a copy of all events so far.
     pub fn recorded(&self) -> Recorded {
         let mut answers = self.answers.lock().clone();
         answers.sort_by_key(|answer| answer.at_us);
@@ -179,24 +193,19 @@ impl Timeline {
     }
 }
 
-/// What a live view shows.
+/// A summary of recent calls, for the live view.
 #[derive(Clone, Debug, Default)]
 pub struct SoFar {
-    /// Acknowledged.
+    /// Acknowledged writes.
     pub writes: u64,
-    /// Answered.
+    /// Successful reads.
     pub reads: u64,
-    /// Certainly not done.
+    /// Calls that certainly had no effect.
     pub refused: u64,
-    /// Nobody knows.
+    /// Calls with an unknown outcome.
     pub unknown: u64,
-    /// The longest that one of them took.
+    /// The highest latency.
     pub slowest_us: u64,
     /// The last mark.
     pub last_mark: Option<Mark>,
-}
-
-/// In microseconds.
-pub(crate) fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

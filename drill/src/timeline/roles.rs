@@ -1,59 +1,59 @@
-//! Who led when, as the nodes say themselves.
+//! The roles that the nodes report over time.
 
 use calamus_proto::v1::Role;
 use serde::Serialize;
 
-/// What was seen of a node.
+/// The role that a node reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Seen {
-    /// It says that it leads.
+pub enum ReportedRole {
+    /// The node leads.
     Leader,
-    /// It says that it follows.
+    /// The node follows a leader.
     Follower,
-    /// It says that it stands for election.
+    /// The node is running an election.
     Candidate,
-    /// It says that it does not vote.
+    /// The node does not vote.
     Learner,
-    /// It says that it is no member.
+    /// The node is not a member.
     Outside,
-    /// It does not answer.
+    /// The node does not respond.
     Silent,
 }
 
-impl Seen {
-    /// What a node says, or that it says nothing.
-    pub fn of(role: Option<Role>) -> Seen {
+impl ReportedRole {
+    /// Converts a reported role. `None` means that the node did not respond.
+    pub fn of(role: Option<Role>) -> ReportedRole {
         match role {
-            Some(Role::Leader) => Seen::Leader,
-            Some(Role::Follower) => Seen::Follower,
-            Some(Role::Candidate) => Seen::Candidate,
-            Some(Role::Learner) => Seen::Learner,
-            Some(Role::Outside | Role::Unspecified) => Seen::Outside,
-            None => Seen::Silent,
+            Some(Role::Leader) => ReportedRole::Leader,
+            Some(Role::Follower) => ReportedRole::Follower,
+            Some(Role::Candidate) => ReportedRole::Candidate,
+            Some(Role::Learner) => ReportedRole::Learner,
+            Some(Role::Outside | Role::Unspecified) => ReportedRole::Outside,
+            None => ReportedRole::Silent,
         }
     }
 
-    /// As a word.
+    /// The label for displays.
     pub fn word(self) -> &'static str {
         match self {
-            Seen::Leader => "leader",
-            Seen::Follower => "follower",
-            Seen::Candidate => "candidate",
-            Seen::Learner => "learner",
-            Seen::Outside => "outside",
-            Seen::Silent => "no answer",
+            ReportedRole::Leader => "leader",
+            ReportedRole::Follower => "follower",
+            ReportedRole::Candidate => "candidate",
+            ReportedRole::Learner => "learner",
+            ReportedRole::Outside => "outside",
+            ReportedRole::Silent => "no answer",
         }
     }
 }
 
-/// From here on something else was seen of a node.
+/// A change of a node's reported role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RoleChange {
-    /// When.
+    /// When the change was observed.
     pub at_us: u64,
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// What.
-    pub seen: Seen,
+    /// The new role.
+    pub seen: ReportedRole,
 }

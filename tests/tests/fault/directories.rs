@@ -22,9 +22,7 @@ async fn a_second_stop_rewrites_no_data_file() {
         files.map(|file| (std::fs::read(&file).expect("readable"), modified(&file))).collect()
     };
     let before = state(&cluster);
-    for node in 0..cluster.len() {
-        cluster.restart(node);
-    }
+    cluster.restart_all();
     cluster.voters().await;
     cluster.equal_states().await;
     for node in 0..cluster.len() {
@@ -34,9 +32,7 @@ async fn a_second_stop_rewrites_no_data_file() {
         assert!(before.0 == after.0, "the data file of {} has changed", cluster.name(node));
         assert_eq!(before.1, after.1, "the data file of {} was written", cluster.name(node));
     }
-    for node in 0..cluster.len() {
-        cluster.restart(node);
-    }
+    cluster.restart_all();
     cluster.close(&ledger).await;
 }
 

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_client::{Client, Committed, Options, Outcome, Pending, Session, SessionState, Txn};
+use calamus_harness::process::Process;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use calamus_proto::raft::v1::{Envelope, ForwardRequest};
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{TxnRequest, TxnSession};
 use calamus_tests::acknowledged::{Ledger, Load, values};
 use calamus_tests::cluster::Cluster;
-use calamus_tests::process::Process;
 use calamus_tests::wait::{LIMIT, until};
 use futures::future::join_all;
 use rand::rngs::StdRng;
@@ -248,9 +248,7 @@ async fn disturb(cluster: &mut Cluster, disturbance: Disturbance) {
     match disturbance {
         Disturbance::AllKilled => {
             cluster.kill_all().await;
-            for node in 0..cluster.len() {
-                cluster.restart(node);
-            }
+            cluster.restart_all();
         }
         Disturbance::LeaderKilled => {
             let leader = cluster.leader().await;
@@ -411,9 +409,7 @@ async fn the_same_command_run_again_runs_once() {
     let (code, lost) = run(&brief, "lost").await;
     assert_eq!(code, Some(3), "{lost}");
     cluster.kill_all().await;
-    for node in 0..cluster.len() {
-        cluster.restart(node);
-    }
+    cluster.restart_all();
     let (code, again) = run(&patient, "again").await;
     assert_eq!(code, Some(0), "{again}");
     assert!(again.contains(r#"[{"add":{"value":2}}]"#), "{again}");

@@ -1,10 +1,10 @@
 //! Disks that are full, under a load: one node of three, the leader, a quorum. Nothing that was acknowledged is lost, what is
 //! refused says why, and when there is space again everything goes on in the same processes.
 
-use std::path::PathBuf;
 use std::process::Command;
 
 use calamus_client::{Client, Txn, TxnError, range};
+use calamus_harness::DiskFault;
 use calamus_proto::v1::NodeStatus;
 use calamus_tests::acknowledged::{Ledger, Load, value, values};
 use calamus_tests::cluster::{Cluster, Setup};
@@ -21,20 +21,10 @@ fn with_space(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Setup {
     setup.flag("--space-low-mib", low_mib).flag("--space-high-mib", high_mib)
 }
 
-fn control(cluster: &Cluster, node: usize) -> PathBuf {
-    cluster.directory(node).with_extension("control")
-}
-
 /// A cluster whose disks do what [`fill`] and [`free`] say.
 async fn begin(setup: Setup) -> Cluster {
-    let mut cluster = Cluster::start(setup).await;
+    let cluster = Cluster::start_with(setup, |cluster| cluster.control_disks().expect("control files")).await;
     for node in 0..cluster.len() {
-        let control = control(&cluster, node);
-        free(&cluster, node);
-        cluster.set_environment(node, &[("CALAMUS_DISK_CONTROL", control.to_str().expect("UTF-8"))]);
-        cluster.kill(node);
-        cluster.restart(node);
-        cluster.ready(node).await;
         let what = format!("the reserve of {} is taken", cluster.name(node));
         until(&what, LIMIT, async || cluster.status(node).await.filter(|status| status.reserve_bytes > 0)).await;
     }
@@ -43,18 +33,16 @@ async fn begin(setup: Setup) -> Cluster {
 
 /// From now on files of the node find no space to grow.
 fn fill(cluster: &Cluster, node: usize) {
-    std::fs::write(control(cluster, node), "space_limit 0\n").expect("a file can be written");
+    cluster.nodes()[node].set_disk(DiskFault { space_limit: Some(0), ..DiskFault::default() }).expect("a control file");
 }
 
 fn free(cluster: &Cluster, node: usize) {
-    std::fs::write(control(cluster, node), "").expect("a file can be written");
+    cluster.nodes()[node].set_disk(DiskFault::default()).expect("a control file");
 }
 
 /// Kills a node and starts it again, on a disk that is full from the first moment on.
 fn kill_on_a_full_disk(cluster: &mut Cluster, node: usize) {
-    let control = control(cluster, node);
-    let control = ("CALAMUS_DISK_CONTROL", control.to_str().expect("UTF-8"));
-    cluster.set_environment(node, &[control, ("CALAMUS_DISK_SPACE_LIMIT", "0")]);
+    cluster.set_environment(node, &[("CALAMUS_DISK_SPACE_LIMIT", "0")]);
     cluster.kill(node);
     cluster.restart(node);
 }
@@ -180,9 +168,7 @@ async fn all_three() {
 
     cluster.kill_all().await;
     for node in 0..cluster.len() {
-        let control = control(&cluster, node);
-        let control = ("CALAMUS_DISK_CONTROL", control.to_str().expect("UTF-8"));
-        cluster.set_environment(node, &[control, ("CALAMUS_DISK_SPACE_LIMIT", "0")]);
+        cluster.set_environment(node, &[("CALAMUS_DISK_SPACE_LIMIT", "0")]);
         cluster.restart(node);
     }
     for node in 0..cluster.len() {

@@ -3,7 +3,7 @@
 //! `calamus drill --scenario grow-and-shrink` runs the same.
 
 use calamus_drill::scenario::{self, Settings};
-use calamus_drill::scratch::Plan;
+use calamus_harness::Plan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_loaded_cluster_grows_replaces_nodes_and_shrinks_while_nodes_are_killed() {

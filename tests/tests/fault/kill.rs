@@ -65,9 +65,7 @@ async fn all_three_at_once() {
         let replayed = tokio::task::spawn_blocking(move || compare::assert_equal_as_left(&directories));
         let replayed = replayed.await.expect("the directories as left are equal");
         assert!(replayed >= 1, "no two directories had a common entry to be replayed to");
-        for node in 0..cluster.len() {
-            cluster.restart(node);
-        }
+        cluster.restart_all();
         if load.acknowledged() < tenths(8) {
             load.progress(tenths(1) / 2, LOAD_LIMIT).await;
         }

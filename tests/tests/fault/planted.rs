@@ -23,9 +23,7 @@ async fn loses_something(slow_syncs: &[(&str, &str)]) -> bool {
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 2_000)).await;
     load.reach(300, LOAD_LIMIT).await;
     cluster.kill_all().await;
-    for node in 0..cluster.len() {
-        cluster.restart(node);
-    }
+    cluster.restart_all();
     let damaged = until("the nodes lead again, or do not start", LIMIT, async || {
         if let Some(node) = (0..cluster.len()).find(|node| cluster.has_ended(*node)) {
             let log = cluster.process(node).log_tail();

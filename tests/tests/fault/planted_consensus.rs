@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use calamus_client::{Options, Txn};
 use calamus_drill::scenario::{self, Settings};
-use calamus_drill::scratch::{Plan, Scratch};
 use calamus_drill::verdict::Verdict;
+use calamus_harness::{Cluster, Plan};
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Consistency, GetRequest};
 
@@ -50,7 +50,7 @@ async fn is_good(name: &str) {
 /// cut-off one says then to a linearizable read, if it says anything.
 async fn read_of_a_leader_that_was_cut_off(mutants: &str) -> Option<Vec<u8>> {
     let (tree, key) = ("planted", "key");
-    let mut cluster = Scratch::start(Plan { proxied: true, ..plan(mutants) }).await.expect("it starts");
+    let mut cluster = Cluster::start(Plan { proxied: true, ..plan(mutants) }).await.expect("it starts");
     let client = cluster.client(Options::default()).await.expect("it answers");
     let put = |value: &'static str| client.txn(Txn::new().put(tree, key, value).idempotent().deadline(PATIENCE));
     put("old").await.expect("all are there");
@@ -72,7 +72,7 @@ async fn read_of_a_leader_that_was_cut_off(mutants: &str) -> Option<Vec<u8>> {
 
 /// Somebody was elected, and nobody had to be.
 fn election_for_nothing(verdict: &Verdict) -> Option<String> {
-    verdict.findings.iter().find(|finding| finding.contains("an election for nothing")).cloned()
+    verdict.findings.iter().find(|finding| finding.contains("an unnecessary election")).cloned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,9 @@
 //! `--reach`, by which tests put relays between two nodes: each way from one to another must go by it.
 
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
+use calamus_harness::Node;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::{StatusRequest, TransferRequest};
 use calamus_tests::acknowledged::{DOCUMENTS, Ledger};
@@ -27,8 +29,21 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
 /// for a read point and for a status, to send a change on, to fill a node, and to find that a leader is gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_cannot_be_found_where_they_say_are_reached_all_the_same() {
-    let setup = setup().hidden().flag("--retention-mib", 0);
-    let mut cluster = Cluster::start(setup.flag("--election-timeout-ms", ELECTION_TIMEOUT.as_millis())).await;
+    // The nodes advertise these ports, where every call hangs because no connection is ever accepted.
+    let dead_ends = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let setup = setup().flag("--retention-mib", 0).flag("--election-timeout-ms", ELECTION_TIMEOUT.as_millis());
+    let mut fourth = None;
+    let hide = |cluster: &mut Cluster| {
+        let fourth = fourth.insert(Node::new(cluster.home(), "n4").expect("a free port"));
+        let reach = |node: &Node| format!("--reach={}={}", node.name(), node.address());
+        let routes: Vec<String> = cluster.nodes().iter().chain([&*fourth]).map(reach).collect();
+        for (number, dead_end) in dead_ends.iter().enumerate() {
+            let node = if number < 3 { cluster.node_mut(number) } else { &mut *fourth };
+            node.flags.clone_from(&routes);
+            node.flags[number] = format!("--advertise={}", dead_end.local_addr().expect("it is bound"));
+        }
+    };
+    let mut cluster = Cluster::start_with(setup, hide).await;
     let mut ledger = Ledger::default();
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
 
@@ -51,7 +66,8 @@ async fn nodes_that_cannot_be_found_where_they_say_are_reached_all_the_same() {
         put(&cluster, leader, &mut ledger, format!("key {writes}")).await;
         writes += 1;
     }
-    let joins = cluster.grow(leader, &[]);
+    let joins = cluster.adopt(fourth.expect("created above")).expect("the node is added");
+    cluster.rejoin(joins, leader);
     cluster.voters().await;
     let seeded = cluster.status_now(joins).await;
     assert!(seeded.generation > 1, "it was not seeded");

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use calamus_harness::process::anonymous_bytes;
 use calamus_tests::acknowledged::{Load, values};
 use calamus_tests::cluster::{Cluster, Setup};
-use calamus_tests::process::anonymous_bytes;
 use calamus_tests::wait::share;
 
 /// The most anonymous memory that any node may have at any time, in bytes.

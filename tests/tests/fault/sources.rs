@@ -35,7 +35,8 @@ async fn the_source_of_a_joining_node_is_killed_half_way() {
     .await;
     let source = cluster.others(leader)[0];
     let wish = format!("node:{}", cluster.name(source));
-    let joins = cluster.grow(leader, &["--seed-from", &wish]);
+    let joins = cluster.add_node().expect("a free port");
+    cluster.first_start(joins, Some(leader), &["--seed-from", &wish]).expect("the node starts");
     assert_eq!(half_has_come(&mut cluster, joins).await, cluster.name(source), "the operator's choice");
     cluster.kill(source);
     until("another one goes on", LIMIT, async || {

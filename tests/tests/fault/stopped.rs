@@ -19,13 +19,13 @@ async fn a_node_whose_disk_fails_before_it_is_ready_says_so_once_and_takes_the_s
     for node in 0..cluster.len() {
         cluster.terminate(node, Signal::USR1).await;
     }
-    let before = std::fs::read(cluster.log(0)).expect("a log").len();
+    let before = std::fs::read(cluster.nodes()[0].log()).expect("a log").len();
 
     let control = cluster.directory(0).with_extension("control");
     std::fs::write(&control, "").expect("a file can be written");
     cluster.set_environment(0, &[("CALAMUS_DISK_CONTROL", control.to_str().expect("UTF-8"))]);
     cluster.restart(0);
-    let log = cluster.log(0).to_owned();
+    let log = cluster.nodes()[0].log().to_owned();
     let said = || String::from_utf8_lossy(&std::fs::read(&log).expect("a log")[before..]).into_owned();
     // Not earlier: a node that cannot even write its `pid` ends at once, and rightly.
     until("the node listens", LIMIT, async || said().contains(" listens on ").then_some(())).await;
@@ -39,6 +39,6 @@ async fn a_node_whose_disk_fails_before_it_is_ready_says_so_once_and_takes_the_s
     process.signal(Signal::TERM).expect("it runs");
     until("the end of the node", END, async || cluster.has_ended(0).then_some(())).await;
     let lines = said().lines().count();
-    assert!(lines < MOST_LINES, "{lines} lines:\n{}", calamus_tests::process::tail(&log));
+    assert!(lines < MOST_LINES, "{lines} lines:\n{}", calamus_harness::process::tail(&log));
     cluster.abandon();
 }

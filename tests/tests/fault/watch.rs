@@ -14,7 +14,7 @@ use calamus_client::{
 };
 use calamus_tests::acknowledged::{COUNTERS, DOCUMENTS, Ledger, Load, values};
 use calamus_tests::cluster::Cluster;
-use calamus_tests::wait::{LIMIT, share, until};
+use calamus_tests::wait::{share, until};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -156,9 +156,7 @@ async fn each_change_is_told_once_and_in_order_over_failovers_a_seeding_and_the_
     let (told, position) = spread.end(half).await;
     load.progress(BETWEEN, LOAD_LIMIT).await;
     cluster.kill_all().await;
-    for node in 0..cluster.len() {
-        cluster.restart(node);
-    }
+    cluster.restart_all();
     let from = WatchFrom::After(position.parse::<Position>().expect("as it was written"));
     let spread = Watching::begin(&cluster, ReadFrom::Spread, from, told).await;
     load.progress(BETWEEN, LOAD_LIMIT).await;
@@ -186,7 +184,7 @@ async fn a_watch_that_is_not_read_keeps_no_journal_and_says_who_may_still_hold_w
     let cluster = Cluster::start(setup).await;
     let mut load = Load::begin(&cluster.addresses(), 4, values("value", VALUE_BYTES)).await;
     load.reach(10, LOAD_LIMIT).await;
-    let client = cluster.client_with(Options { deadline: LIMIT, ..Options::default() }).await;
+    let client = cluster.client().await;
     let mut slow = client.watch("", WatchOptions { from: WatchFrom::Oldest, ..WatchOptions::default() });
     slow.next().await.expect("the first one is held");
     // It takes nothing more: what it has in its windows is all that it gets.

@@ -1,4 +1,4 @@
-//! What is shown in the terminal while a drill runs: a line for what happens now, and one for each scenario that ended.
+//! The progress display of a running drill.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-/// How often the view changes.
+/// The refresh interval.
 const EVERY: Duration = Duration::from_millis(200);
-/// Rates are those of so much time.
+/// The window over which rates are computed.
 const RECENT_US: u64 = 1_000_000;
 
-/// The view. Where stderr is no terminal, only a line a scenario that ended is written.
+/// The live view. If stderr is not a terminal, it prints only one line per completed scenario.
 pub(super) struct Live {
-    wanted: bool,
+    enabled: bool,
     all: MultiProgress,
     head: ProgressBar,
     now: ProgressBar,
@@ -27,32 +27,32 @@ pub(super) struct Live {
 }
 
 impl Live {
-    pub(super) fn new(wanted: bool, scenarios: usize) -> Live {
+    pub(super) fn new(enabled: bool, scenarios: usize) -> Live {
         let all = MultiProgress::new();
-        let shown = wanted && std::io::stderr().is_terminal();
+        let shown = enabled && std::io::stderr().is_terminal();
         let line = |length: u64, template: &str| {
             let bar = if shown { all.add(ProgressBar::new(length)) } else { ProgressBar::hidden() };
             bar.set_style(ProgressStyle::with_template(template).expect("the template is well formed"));
             bar
         };
-        let head = line(scenarios as u64, "drill [{bar:24}] {pos}/{len}  {elapsed} gone  {msg}");
+        let head = line(scenarios as u64, "drill [{bar:24}] {pos}/{len}  {elapsed} elapsed  {msg}");
         let now = line(0, "  {spinner} {msg}");
         let nodes = line(0, "    {msg}");
-        Live { wanted, all, head, now, nodes, ticking: Mutex::new(None) }
+        Live { enabled, all, head, now, nodes, ticking: Mutex::new(None) }
     }
 
     pub(super) fn begin(&self, scenario: &Scenario, rounds: u32) {
         let times = if rounds == 1 { String::new() } else { format!(", {rounds} times") };
         self.head.set_message(format!("{}: {}{times}", scenario.name, scenario.about));
-        self.now.set_message("a scratch cluster is made");
+        self.now.set_message("starting a scratch cluster");
     }
 
-    /// Shows these words in place of a scenario.
+    /// Shows a heading instead of a scenario's name.
     pub(super) fn say(&self, words: &'static str) {
         self.head.set_message(words);
     }
 
-    /// Shows what happens, until the scenario ends.
+    /// Displays the timeline's recent events until the scenario ends.
     pub(super) fn watch(&self, timeline: &Arc<Timeline>) {
         let (timeline, now, nodes) = (Arc::clone(timeline), self.now.clone(), self.nodes.clone());
         let task = tokio::spawn(async move {
@@ -85,7 +85,7 @@ impl Live {
         if let Some(task) = self.ticking.lock().take() {
             task.abort();
         }
-        if self.wanted {
+        if self.enabled {
             self.all.suspend(|| eprintln!("{}, {:.1} s", run.verdict, run.verdict.took_ms as f64 / 1e3));
         }
         self.head.inc(1);

@@ -1,9 +1,4 @@
-//! `calamus drill`: a cluster is broken under load, and judged.
-//!
-//! ```text
-//! live     what is shown while it runs
-//! show     the verdicts as a table
-//! ```
+//! `calamus drill`: injects faults into a cluster under load and prints a verdict.
 
 mod live;
 mod show;
@@ -18,9 +13,9 @@ use calamus_drill::history::file::{self, AnyHistory};
 use calamus_drill::report::{About, page};
 use calamus_drill::rival::kill_leaders;
 use calamus_drill::scenario::{self, RunningCluster, Scenario, Settings};
-use calamus_drill::scratch::Plan;
 use calamus_drill::timeline::{Gap, Timeline};
 use calamus_drill::verdict::Run;
+use calamus_harness::Plan;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,50 +24,50 @@ use super::common::print;
 use super::{Endpoint, Exit, Failure};
 use live::Live;
 
-/// Breaks a cluster under load, on purpose, and says whether anything was lost. Without flags: the standard list of scenarios, each
-/// on a scratch cluster of three nodes on this machine, which is made and removed again. Exit code 0 if all verdicts are good,
-/// 4 if one is not.
+/// Injects faults into a cluster under load and reports whether any write was lost. By default it runs the standard
+/// scenarios, each on a temporary three-node cluster on this machine. Exits with 0 if all verdicts are good, else with
+/// 4.
 #[derive(Debug, Args)]
 pub struct DrillArgs {
-    /// Run this scenario, not the standard list; may be given more than once.
+    /// Run this scenario instead of the standard list. Can be repeated.
     #[arg(long = "scenario", value_name = "NAME", value_parser = scenario::find)]
     scenarios: Vec<Scenario>,
-    /// How often each scenario does what it does; by default as often as --list says, and 3 times with --endpoints.
+    /// The number of rounds per scenario. Default: as shown by --list, or 3 with --endpoints.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
-    /// What is drawn by chance comes from this number; by default, another one each time. The timing does not.
+    /// The seed of all random choices. Timing still varies between runs. Default: a random seed.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// How many calls a second the load makes, about.
+    /// The approximate number of calls per second.
     #[arg(long, default_value_t = 600, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=100_000))]
     rate: u32,
-    /// Make the scratch clusters below this directory; by default below the system's temporary one.
+    /// Create the scratch clusters in this directory. Default: the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     within: Option<PathBuf>,
-    /// Keep the directories and histories of scenarios whose verdict is not good, and say where.
+    /// Keep the directories and histories of failed scenarios, and print their location.
     #[arg(long)]
     keep: bool,
-    /// Write a page of HTML with a timeline of each scenario.
+    /// Write an HTML page with a timeline of each scenario.
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Do the same to three nodes of etcd afterwards, and say how the gaps compare. Only with `--scenario kill-leader`; `etcd` must be
-    /// installed.
+    /// Repeat the drill on three etcd nodes and compare the write gaps. Requires `--scenario kill-leader` and an
+    /// installed `etcd`.
     #[arg(long, value_name = "RIVAL")]
     vs: Option<Rival>,
-    /// Drill a cluster that is in use, in place of scratch ones: its leadership is moved, and processes of --pid-file stand
-    /// still for a while, --count times. Needs --i-mean-it.
+    /// Drill a cluster that is in use. Each round transfers its leadership and briefly freezes the processes named by
+    /// --pid-file. Requires --i-mean-it.
     #[arg(long, value_delimiter = ',', value_name = "A,B,C", conflicts_with_all = ["scenarios", "within", "keep", "vs"])]
     endpoints: Vec<Endpoint>,
-    /// With --endpoints: a file with the process id of a node on this machine, which may be stopped for 2.5 s.
+    /// With --endpoints: the pid file of a local node that the drill may freeze for 2.5 s.
     #[arg(long = "pid-file", value_name = "FILE", requires = "endpoints")]
     pid_files: Vec<PathBuf>,
-    /// With --endpoints: yes, that one.
+    /// With --endpoints: confirm that the drill may disturb this cluster.
     #[arg(long, requires = "endpoints")]
     i_mean_it: bool,
-    /// Run nothing: check a history that --keep has kept, again.
+    /// Check a history saved by --keep, without running a drill.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["scenarios", "endpoints", "report", "vs", "list"])]
     check: Option<PathBuf>,
-    /// List the scenarios, and run none.
+    /// List the scenarios and exit.
     #[arg(long)]
     list: bool,
     /// Print JSON.
@@ -80,17 +75,17 @@ pub struct DrillArgs {
     json: bool,
 }
 
-/// What a drill is compared with.
+/// The system to compare with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Rival {
     /// Three members with etcd's defaults.
     Etcd,
 }
 
-/// As many writers as the load of a drill has clients.
+/// The same as the number of clients in a drill's load.
 const WRITERS: usize = 12;
 
-/// Runs it.
+/// Runs `calamus drill`.
 pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     if args.list {
         return print(show::list(args.json), Exit::Done);
@@ -98,36 +93,32 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     if let Some(file) = &args.check {
         return check(file, args.json);
     }
-    let program = std::env::current_exe()
-        .map_err(|error| Failure::new("cannot find this program, which the nodes are to run", error, ""))?;
+    let program =
+        std::env::current_exe().map_err(|error| Failure::new("cannot find the path of this program", error, ""))?;
     if let Some(file) = &args.report {
-        // Before minutes are spent.
+        // Detect an unwritable path before the drill runs for minutes.
         std::fs::write(file, "").map_err(|error| cannot_write(file, &error))?;
     }
     let seed = args.seed.unwrap_or_else(rand::random);
-    if args.vs.is_some() && args.scenarios.iter().any(|s| s.name != "kill-leader")
-        || args.vs.is_some() && args.scenarios.is_empty()
-    {
+    if args.vs.is_some() && (args.scenarios.is_empty() || args.scenarios.iter().any(|s| s.name != "kill-leader")) {
         let why = "only killed leaders are compared";
         return Err(Failure::new("cannot compare", why, "add `--scenario kill-leader`").with_exit(Exit::Usage));
     }
     if !args.endpoints.is_empty() && !args.i_mean_it {
-        let why = "its leadership would be moved while others use it, and processes of --pid-file stopped";
-        let next = "add --i-mean-it if that is what you want; without --endpoints, drills run on scratch clusters";
-        return Err(
-            Failure::new("a cluster that is in use is not drilled by accident", why, next).with_exit(Exit::Usage)
-        );
+        let why = "the drill would transfer its leadership and freeze the processes named by --pid-file";
+        let next = "add --i-mean-it to confirm, or omit --endpoints to drill a scratch cluster";
+        return Err(Failure::new("drilling a cluster in use needs confirmation", why, next).with_exit(Exit::Usage));
     }
     let scenarios = if args.scenarios.is_empty() { scenario::standard() } else { args.scenarios.clone() };
     let began = chrono::DateTime::<chrono::Utc>::from(std::time::SystemTime::now());
     let runs = if args.endpoints.is_empty() {
-        super::block_on(or_told_to_end(run_all(args, &scenarios, program, seed)))?.ok_or_else(told_to_end)?
+        super::block_on(until_signal(run_all(args, &scenarios, program, seed)))?.ok_or_else(interrupted)?
     } else {
         vec![super::block_on(run_running(args, seed))?]
     };
     let rival = match (args.vs, runs.first()) {
         (Some(Rival::Etcd), Some(run)) => {
-            Some(super::block_on(or_told_to_end(against_etcd(args, run)))?.ok_or_else(told_to_end)?)
+            Some(super::block_on(until_signal(against_etcd(args, run)))?.ok_or_else(interrupted)?)
         }
         _ => None,
     };
@@ -145,10 +136,10 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     print(text, exit)
 }
 
-/// Ends early when told to, in order: dropped, the work lets go on what stands still, kills what it has started, and removes
-/// its directories. By default a signal would end this process and leave all of that behind. `None` if it was told to.
-async fn or_told_to_end<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<Option<T>, Failure> {
-    let on = |kind| signal(kind).map_err(|error| Failure::new("cannot take signals", error, ""));
+/// Runs `work`, or returns `None` if a signal arrives first. Dropping `work` resumes frozen processes, kills its
+/// children and removes its directories. The default signal action would skip that cleanup.
+async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<Option<T>, Failure> {
+    let on = |kind| signal(kind).map_err(|error| Failure::new("cannot install signal handlers", error, ""));
     let mut interrupt = on(SignalKind::interrupt())?;
     let mut terminate = on(SignalKind::terminate())?;
     let mut hang_up = on(SignalKind::hangup())?;
@@ -161,15 +152,14 @@ async fn or_told_to_end<T>(work: impl Future<Output = Result<T, Failure>>) -> Re
     Ok(None)
 }
 
-fn told_to_end() -> Failure {
-    let next = "what it had started is gone; nothing is said of the cluster";
-    Failure::new("the drill was told to end", "a signal came", next)
+fn interrupted() -> Failure {
+    Failure::new("the drill was interrupted", "it received a signal", "it has cleaned up; run it again for a verdict")
 }
 
-/// Checks a history that was kept.
+/// Checks a saved history.
 fn check(file: &std::path::Path, json: bool) -> Result<Exit, Failure> {
     let cannot =
-        |why: String| Failure::new(format!("cannot check {}", file.display()), why, "give a file that --keep has kept");
+        |why: String| Failure::new(format!("cannot check {}", file.display()), why, "give a file saved by --keep");
     let open = std::fs::File::open(file).map_err(|error| cannot(error.to_string()))?;
     let history = file::read(std::io::BufReader::new(open)).map_err(|error| cannot(error.to_string()))?;
     let (operations, good, words) = match &history {
@@ -192,7 +182,7 @@ fn check(file: &std::path::Path, json: bool) -> Result<Exit, Failure> {
 
 async fn run_running(args: &DrillArgs, seed: u64) -> Result<Run, Failure> {
     let live = Live::new(!args.json, 1);
-    live.say("running: leadership is moved, and processes stand still");
+    live.say("running: leadership is transferred and processes are frozen");
     let cluster = RunningCluster {
         endpoints: args.endpoints.iter().map(|endpoint| endpoint.as_str().to_owned()).collect(),
         pid_files: args.pid_files.clone(),
@@ -200,33 +190,33 @@ async fn run_running(args: &DrillArgs, seed: u64) -> Result<Run, Failure> {
         seed,
         rate: args.rate,
     };
-    // From then on the trees are this drill's.
+    // Once the load has begun, the trees belong to this drill and it may drop them.
     let loaded = AtomicBool::new(false);
     let begun = |timeline: &Arc<Timeline>| {
         loaded.store(true, Ordering::Relaxed);
         live.watch(timeline);
     };
-    let next = "`calamus cluster status` shows it";
+    let next = "check the cluster with `calamus cluster status`";
     let work = async {
         scenario::run_running(cluster.clone(), &begun)
             .await
-            .map_err(|trouble| Failure::new("the drill of the cluster could not be carried out", trouble, next))
+            .map_err(|error| Failure::new("cannot drill the cluster", error, next))
     };
-    let Some(run) = or_told_to_end(work).await? else {
+    let Some(run) = until_signal(work).await? else {
         if loaded.load(Ordering::Relaxed) {
-            cluster.drop_trees().await.map_err(|trouble| Failure::new("the drill was told to end", trouble, next))?;
+            cluster.drop_trees().await.map_err(|error| Failure::new("the drill was interrupted", error, next))?;
         }
-        return Err(told_to_end());
+        return Err(interrupted());
     };
     live.end(&run);
     Ok(run)
 }
 
-/// The same kills, done to etcd.
+/// Kills as many etcd leaders as the drill killed Calamus leaders.
 async fn against_etcd(args: &DrillArgs, run: &Run) -> Result<Gap, Failure> {
     let rounds = u32::try_from(run.verdict.faults).unwrap_or(u32::MAX);
     let gap = kill_leaders(rounds, WRITERS, args.rate / 2, args.within.as_deref()).await;
-    gap.map_err(|trouble| Failure::new("the comparison with etcd could not be carried out", trouble, "leave out --vs"))
+    gap.map_err(|error| Failure::new("cannot run the comparison with etcd", error, "leave out --vs"))
 }
 
 fn cannot_write(file: &std::path::Path, error: &std::io::Error) -> Failure {
@@ -247,22 +237,19 @@ async fn run_all(args: &DrillArgs, scenarios: &[Scenario], program: PathBuf, see
             keep: args.keep,
         };
         live.begin(scenario, settings.rounds);
-        let run = scenario::run(scenario, settings, &|timeline| live.watch(timeline)).await.map_err(|trouble| {
-            Failure::new(
-                format!("the drill {} could not be carried out", scenario.name),
-                trouble,
-                "nothing is said of the cluster by that; check the room on the disk and the limits of this user",
-            )
+        let run = scenario::run(scenario, settings, &|timeline| live.watch(timeline)).await.map_err(|error| {
+            let next = "this is not a verdict on the cluster; check the free disk space and this user's limits";
+            Failure::new(format!("cannot run the scenario {}", scenario.name), error, next)
         })?;
         live.end(&run);
         runs.push(run);
-        // Sockets and files of the last one are gone before the next begins.
+        // Give the previous cluster's sockets and files time to close.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(runs)
 }
 
-/// The command that runs the same again.
+/// The command line that repeats this drill.
 fn command(args: &DrillArgs, seed: u64) -> String {
     let mut text = "calamus drill".to_owned();
     for scenario in &args.scenarios {

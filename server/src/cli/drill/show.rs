@@ -1,4 +1,4 @@
-//! The verdicts for people and for programs.
+//! Formats verdicts as tables and as JSON.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cli::table;
 
-/// The scenarios that there are.
+/// Lists all scenarios.
 pub(super) fn list(as_json: bool) -> String {
     if as_json {
         let all: Vec<Value> = scenario::all()
@@ -18,7 +18,7 @@ pub(super) fn list(as_json: bool) -> String {
             .collect();
         return format!("{}\n", Value::from(all));
     }
-    let mut table = table::new(&["scenario", "standard", "rounds", "what is done"]);
+    let mut table = table::new(&["scenario", "standard", "rounds", "description"]);
     for scenario in scenario::all() {
         let standard = if scenario.standard { "yes" } else { "no" };
         table.add_row([scenario.name, standard, &scenario.rounds.to_string(), scenario.about]);
@@ -26,7 +26,7 @@ pub(super) fn list(as_json: bool) -> String {
     format!("{table}\n")
 }
 
-/// One document a scenario: its verdict, without the timeline.
+/// One JSON line per scenario, with the verdict but without the timeline.
 pub(super) fn json(runs: &[Run], rival: Option<Gap>) -> String {
     let document = |run: &Run| {
         let mut value = serde_json::to_value(&run.verdict).expect("a verdict is JSON");
@@ -39,7 +39,7 @@ pub(super) fn json(runs: &[Run], rival: Option<Gap>) -> String {
     runs.iter().map(document).collect()
 }
 
-/// A table, and what is wrong below it.
+/// A table of the verdicts, followed by notes and failures.
 pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> String {
     let mut table = table::new(&[
         "scenario",
@@ -71,7 +71,6 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
             v.doubled.to_string(),
             v.linearizable().word().to_owned(),
         ];
-        let millis = |us: u64| format!("{:.1} ms", us as f64 / 1e3);
         let Gap { p50_us, p99_us, max_us, .. } = v.write_gap;
         row.extend([p50_us, p99_us, max_us, v.read_gap.p50_us, v.read_gap.max_us].map(millis));
         row.extend([v.redundancy.p50_us, v.redundancy.max_us].map(millis));
@@ -96,26 +95,19 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
     text
 }
 
-/// How the gaps of two systems compare.
+fn millis(us: u64) -> String {
+    format!("{:.1} ms", us as f64 / 1e3)
+}
+
+/// Compares the write gaps of Calamus and etcd.
 fn against(ours: Gap, etcd: Gap) -> String {
     let mut table = table::new(&["write gap", "kills", "p50", "p99", "max"]);
-    let millis = |us: u64| format!("{:.1} ms", us as f64 / 1e3);
+    let times = |gap: Gap| [gap.p50_us, gap.p99_us, gap.max_us];
     for (name, gap) in [("calamus", ours), ("etcd", etcd)] {
-        table.add_row([
-            name.to_owned(),
-            gap.faults.to_string(),
-            millis(gap.p50_us),
-            millis(gap.p99_us),
-            millis(gap.max_us),
-        ]);
+        table.add_row([name.to_owned(), gap.faults.to_string()].into_iter().chain(times(gap).map(millis)));
     }
-    let ratio = |ours: u64, theirs: u64| format!("{:.3}", ours as f64 / theirs.max(1) as f64);
-    table.add_row([
-        "ratio".to_owned(),
-        String::new(),
-        ratio(ours.p50_us, etcd.p50_us),
-        ratio(ours.p99_us, etcd.p99_us),
-        ratio(ours.max_us, etcd.max_us),
-    ]);
+    let ratio = |(ours, theirs): (u64, u64)| format!("{:.3}", ours as f64 / theirs.max(1) as f64);
+    let ratios = std::iter::zip(times(ours), times(etcd)).map(ratio);
+    table.add_row(["ratio".to_owned(), String::new()].into_iter().chain(ratios));
     format!("\n{table}\n")
 }

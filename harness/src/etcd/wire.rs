@@ -1,4 +1,4 @@
-//! The few messages of etcd's gRPC interface that are needed: field numbers from `rpc.proto` of etcd 3.4 and later.
+//! The few etcd gRPC messages that drills need. The field numbers are from `rpc.proto` of etcd 3.4 and later.
 
 use bytes::Bytes;
 use tonic::client::Grpc;
@@ -8,19 +8,12 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct PutRequest {
+struct PutRequest {
     #[prost(bytes = "bytes", tag = "1")]
-    pub(super) key: Bytes,
+    key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
-    pub(super) value: Bytes,
+    value: Bytes,
 }
-
-/// What it says is not looked at.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct PutResponse {}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct StatusRequest {}
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ResponseHeader {
@@ -38,6 +31,12 @@ pub(super) struct StatusResponse {
     pub(super) raft_applied_index: u64,
 }
 
+impl StatusResponse {
+    pub(super) fn is_leader(&self) -> bool {
+        self.leader != 0 && self.header.as_ref().is_some_and(|header| header.member_id == self.leader)
+    }
+}
+
 async fn call<Q, A>(channel: Channel, path: &'static str, request: Q) -> Result<A, Status>
 where
     Q: prost::Message + Default + 'static,
@@ -45,15 +44,17 @@ where
 {
     let mut grpc = Grpc::new(channel);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let codec: ProstCodec<Q, A> = ProstCodec::default();
-    let answer = grpc.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?;
-    Ok(answer.into_inner())
+    Ok(grpc.unary(Request::new(request), PathAndQuery::from_static(path), ProstCodec::default()).await?.into_inner())
 }
 
-pub(super) async fn put(channel: Channel, request: PutRequest) -> Result<(), Status> {
-    call::<_, PutResponse>(channel, "/etcdserverpb.KV/Put", request).await.map(drop)
+/// Writes one key.
+///
+/// # Errors
+/// If the member rejects the write or cannot be reached.
+pub async fn put(channel: Channel, key: Bytes, value: Bytes) -> Result<(), Status> {
+    call(channel, "/etcdserverpb.KV/Put", PutRequest { key, value }).await
 }
 
 pub(super) async fn status(channel: Channel) -> Result<StatusResponse, Status> {
-    call(channel, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await
+    call(channel, "/etcdserverpb.Maintenance/Status", ()).await
 }

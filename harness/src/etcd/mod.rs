@@ -1,0 +1,104 @@
+//! An etcd cluster on loopback, for comparisons.
+//!
+//! The members run with etcd's defaults (heartbeats every 100 ms, elections after 1 to 2 s) and log only errors.
+
+pub mod wire;
+
+use std::path::Path;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::cluster::temporary_home;
+use crate::node::STATUS_TIMEOUT;
+use crate::ports::free_address;
+use crate::{Context, Node, Result, Wait, caught_up};
+use wire::StatusResponse;
+
+/// A running cluster. Dropping it kills the members and removes their files.
+///
+/// # Errors
+/// The methods fail if etcd cannot be started, if a member exits by itself, or after waiting for [`crate::LIMIT`].
+pub struct Etcd {
+    /// The initial members. Their address is the one for clients.
+    pub members: Vec<Node>,
+    /// The peer URL of each member.
+    peers: Vec<String>,
+    flags: Vec<String>,
+    /// Declared after `members`, so that the processes are gone before their files.
+    home: TempDir,
+}
+
+impl Etcd {
+    /// Starts `count` members with extra `flags`, and waits until all have caught up.
+    pub async fn start(within: Option<&Path>, count: usize, flags: Vec<String>) -> Result<Etcd> {
+        let mut etcd = Etcd { members: Vec::new(), peers: Vec::new(), flags, home: temporary_home(within)? };
+        for _ in 0..count {
+            etcd.members.push(etcd.next_member()?);
+            etcd.peers.push(format!("http://{}", free_address()?));
+        }
+        (0..count).try_for_each(|member| etcd.restart(member))?;
+        etcd.redundant().await?;
+        Ok(etcd)
+    }
+
+    fn next_member(&self) -> Result<Node> {
+        Node::new(self.home.path(), &format!("e{}", self.members.len() + 1))
+    }
+
+    fn command(&self, member: &Node, peer: &str, peers: &[String], state: &str) -> Command {
+        let cluster: Vec<String> = (1..).zip(peers).map(|(number, peer)| format!("e{number}={peer}")).collect();
+        let client = format!("http://{}", member.address());
+        let mut command = Command::new("etcd");
+        command.args(["--name", member.name(), "--data-dir"]).arg(member.directory());
+        command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", state]);
+        command.args(["--logger", "zap", "--log-level", "error"]).args(&self.flags);
+        command
+    }
+
+    /// Starts a stopped member.
+    pub fn restart(&mut self, member: usize) -> Result<()> {
+        let command = self.command(&self.members[member], &self.peers[member], &self.peers, "new");
+        self.members[member].start(command).context("etcd must be installed (Debian: apt install etcd-server)")
+    }
+
+    /// Starts one extra member, after the caller has added its peer URL to the cluster.
+    pub fn start_extra(&self, peer: &str) -> Result<Node> {
+        let mut member = self.next_member()?;
+        member.start(self.command(&member, peer, &[&self.peers[..], &[peer.to_owned()]].concat(), "existing"))?;
+        Ok(member)
+    }
+
+    /// Waits for a leader and returns it.
+    pub async fn leader(&mut self) -> Result<usize> {
+        let wait = Wait::until("an etcd member leads");
+        loop {
+            if let Some(leader) = self.statuses().await?.iter().position(StatusResponse::is_leader) {
+                return Ok(leader);
+            }
+            wait.pause().await?;
+        }
+    }
+
+    /// Waits until every member knows a leader and has caught up.
+    pub async fn redundant(&mut self) -> Result<()> {
+        let wait = Wait::until("every etcd member has caught up");
+        loop {
+            let all = self.statuses().await?;
+            if all.iter().all(|one| one.leader != 0) && caught_up(all.iter().map(|one| one.raft_applied_index)) {
+                return Ok(());
+            }
+            wait.pause().await.map_err(|timeout| self.members[0].error(timeout))?;
+        }
+    }
+
+    /// A member that does not respond gets the default status, which names no leader.
+    async fn statuses(&mut self) -> Result<Vec<StatusResponse>> {
+        self.members.iter_mut().try_for_each(Node::check_running)?;
+        let status = |member: &Node| tokio::time::timeout(STATUS_TIMEOUT, wire::status(member.channel()));
+        let responses = futures::future::join_all(self.members.iter().map(status)).await;
+        Ok(responses.into_iter().map(|response| response.ok().and_then(Result::ok).unwrap_or_default()).collect())
+    }
+}
