@@ -8,20 +8,19 @@ use super::{Exit, Failure};
 use crate::config::DEFAULT_LOG;
 use crate::dev::{DEFAULT_FIRST_PORT, DevOptions};
 
-/// Starts a cluster of child processes on this machine, and shows what happens to it. Ctrl-C ends it; the same command
-/// goes on where it was.
+/// Starts a cluster on this machine and prints its events. Ctrl-C stops it. The same command restarts it with its data.
 #[derive(Debug, Args)]
 pub struct DevArgs {
-    /// How many nodes: 3, or as many as DIR has.
+    /// The number of nodes. Default: as many as DIR already has, or 3.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9), value_name = "N")]
     nodes: Option<u8>,
-    /// Where the nodes keep their directories.
+    /// The directory for the nodes' data and logs.
     #[arg(long, default_value = "calamus-dev", value_name = "DIR")]
     dir: PathBuf,
-    /// The port of the first node of a new DIR, if it and the next ones are free; 0 takes any free ports.
+    /// The preferred port of a new cluster's first node. The other nodes use the next ports. 0 picks any free ports.
     #[arg(long, default_value_t = DEFAULT_FIRST_PORT, value_name = "PORT")]
     first_port: u16,
-    /// What the nodes log, into DIR/nK.log.
+    /// The log filter of the nodes. Node nK logs to DIR/nK.log.
     #[arg(long, env = "CALAMUS_LOG", default_value = DEFAULT_LOG, value_name = "FILTER")]
     log: String,
     /// Print events as JSON lines.
@@ -29,7 +28,7 @@ pub struct DevArgs {
     json: bool,
 }
 
-/// Runs it.
+/// Runs `calamus dev`.
 pub fn run(args: DevArgs) -> Result<Exit, Failure> {
     let DevArgs { nodes, dir, first_port, log, json } = args;
     crate::dev::run(&DevOptions { nodes, dir, first_port, log, json })?;

@@ -1,114 +1,67 @@
-//! What happens to the cluster, for people and as JSON lines.
+//! The events that `dev` prints, as text or as JSON lines.
 
 use comfy_table::Table;
 use serde::Serialize;
 
-use super::layout::{DEFAULT_FIRST_PORT, Layout, program, short};
-use super::watch::{Seen, Watch};
+use super::layout::{DEFAULT_FIRST_PORT, Layout, program, shell_path, short};
+use super::monitor::{Monitor, NodeView};
 use crate::cli::table;
 use crate::output;
 
-/// One thing that happened.
+/// An event in the cluster. The names of variants and fields are the JSON format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// All nodes are up.
-    Started {
-        /// The nodes.
-        nodes: Vec<Seen>,
-        /// What `--endpoints` takes.
-        endpoints: String,
-    },
-    /// A child ended.
-    Exited {
-        /// The node.
-        name: String,
-        /// How.
-        how: String,
-        /// The command that starts it again.
-        again: String,
-    },
-    /// A node that was started by hand is not there any more.
-    Gone {
-        /// The node.
-        name: String,
-        /// The command that starts it again.
-        again: String,
-    },
-    /// A node answers again, as another process.
-    Back {
-        /// The node.
-        name: String,
-        /// The process.
-        process_id: u64,
-    },
-    /// A node's process is there and it does not answer.
-    Silent {
-        /// The node.
-        name: String,
-    },
-    /// A node that was silent answers again.
-    Answers {
-        /// The node.
-        name: String,
-    },
-    /// Another node leads.
-    Leader {
-        /// The node.
-        name: String,
-        /// The term that it leads.
-        term: u64,
-    },
-    /// Nobody leads.
+    /// All nodes are up. `endpoints` is a value for `--endpoints`.
+    Started { nodes: Vec<NodeView>, endpoints: String },
+    /// A child exited. The command `again` restarts it.
+    Exited { name: String, how: String, again: String },
+    /// A node that was started by hand exited. The command `again` restarts it.
+    Gone { name: String, again: String },
+    /// A node responds again, from a new process.
+    Back { name: String, process_id: u64 },
+    /// A node accepts connections but does not respond.
+    Silent { name: String },
+    /// A silent node responds again.
+    Answers { name: String },
+    /// The leader or the term changed.
+    Leader { name: String, term: u64 },
+    /// No node leads.
     NoLeader,
-    /// A signal came that has no effect.
-    Signal {
-        /// SIGHUP, SIGUSR2.
-        name: &'static str,
-        /// What ends the cluster.
-        end: String,
-    },
-    /// The end has begun.
+    /// The signal `name` was ignored. The command `end` stops the cluster.
+    Signal { name: &'static str, end: String },
+    /// The shutdown has begun.
     Ending,
-    /// All live nodes have applied the same.
-    Equal {
-        /// The log index.
-        index: u64,
-        /// How many nodes.
-        nodes: usize,
-    },
-    /// They have not within the time given.
-    NotEqual {
-        /// What each of them has applied.
-        applied: Vec<String>,
-    },
-    /// All have ended.
+    /// All live nodes have applied the log up to `index`.
+    Equal { index: u64, nodes: usize },
+    /// The nodes did not converge in time. `applied` describes the position of each.
+    NotEqual { applied: Vec<String> },
+    /// All nodes have stopped.
     Ended,
 }
 
-/// Where events go.
+/// Prints events to stdout.
 #[derive(Clone, Copy, Debug)]
 pub struct Printer {
-    /// As JSON lines.
+    /// Whether to print JSON lines.
     pub json: bool,
 }
 
 impl Printer {
-    /// Prints an event.
     pub fn print(&self, event: &Event) {
         let text =
-            if self.json { serde_json::to_string(event).expect("an event is always JSON") } else { words(event) };
+            if self.json { serde_json::to_string(event).expect("an event is always JSON") } else { describe(event) };
         output::say(&text);
     }
 
-    /// Prints that all nodes are up: the table, and commands to try.
-    pub fn table(&self, layout: &Layout, watch: &Watch) {
-        let started = Event::Started { nodes: watch.nodes().to_vec(), endpoints: layout.endpoints() };
+    /// Announces that the cluster is up, with a table of the nodes and commands to try.
+    pub fn table(&self, layout: &Layout, monitor: &Monitor) {
+        let started = Event::Started { nodes: monitor.nodes().to_vec(), endpoints: layout.endpoints() };
         if self.json {
             return self.print(&started);
         }
         let mut rows: Table = table::new(&["node", "address", "role", "process", "directory"]);
-        for node in watch.nodes() {
+        for node in monitor.nodes() {
             let dir = short(&layout.node_dir(&node.name));
             rows.add_row([&node.name, &node.address, &node.role, &node.process_id.to_string(), &dir]);
         }
@@ -116,42 +69,37 @@ impl Printer {
     }
 }
 
+/// Commands to try next. They work as printed, from any directory.
 fn hints(layout: &Layout) -> String {
-    let usual = layout.nodes.iter().take(3).enumerate();
-    let mut usual =
-        usual.map(|(at, node)| node.address == format!("127.0.0.1:{}", usize::from(DEFAULT_FIRST_PORT) + at));
-    let endpoints = if layout.nodes.len() >= 3 && usual.all(|one| one) {
-        String::new()
-    } else {
-        format!(" --endpoints {}", layout.endpoints())
-    };
-    let program = program();
-    format!(
-        "Try, in another terminal:\n  {program} put{endpoints} greetings hello 'good morning'\n  {program} get{endpoints} \
-         greetings hello\n  {program} cluster status{endpoints}\n\nLogs are in {}/nK.log. Ctrl-C ends the cluster; the \
-         same command goes on where it was.\n",
-        short(&layout.dir)
-    )
+    let defaults = (DEFAULT_FIRST_PORT..).take(3).map(|port| format!("127.0.0.1:{port}"));
+    let on_default_ports = defaults.eq(layout.nodes.iter().take(3).map(|node| node.address.as_str()));
+    let endpoints = if on_default_ports { String::new() } else { format!(" --endpoints {}", layout.endpoints()) };
+    let mut text = "The cluster is ready. Try this in another terminal:\n".to_owned();
+    for command in ["put greetings hello 'good morning'", "get greetings hello", "cluster status"] {
+        text += &format!("  {} {command}{endpoints}\n", program());
+    }
+    if let [first, _, _, ..] = &layout.nodes[..] {
+        let pid_file = shell_path(&layout.node_dir(&first.name).join(crate::serve::PID_FILE));
+        text += &format!("Then kill a node and repeat the commands:\n  kill -9 $(cat {pid_file})\n");
+    }
+    let dir = short(&layout.dir);
+    format!("{text}\nLogs are in {dir}/*.log. Ctrl-C stops the cluster and keeps its data for the next start.\n")
 }
 
-fn words(event: &Event) -> String {
+fn describe(event: &Event) -> String {
     match event {
         Event::Started { nodes, .. } => format!("{} nodes are up", nodes.len()),
-        Event::Exited { name, how, again } => format!("{name} exited ({how}); start it again with: {again}"),
-        Event::Gone { name, again } => format!("{name}, started by hand, has ended; start it again with: {again}"),
+        Event::Exited { name, how, again } => format!("{name} exited ({how}); restart it with: {again}"),
+        Event::Gone { name, again } => format!("{name}, started by hand, has exited; restart it with: {again}"),
         Event::Back { name, process_id } => format!("{name} is back, as process {process_id}"),
-        Event::Silent { name } => format!("{name} does not answer"),
-        Event::Answers { name } => format!("{name} answers again"),
+        Event::Silent { name } => format!("{name} does not respond"),
+        Event::Answers { name } => format!("{name} responds again"),
         Event::Leader { name, term } => format!("{name} leads (term {term})"),
-        Event::NoLeader => "nobody leads: an election runs, or a quorum is missing".to_owned(),
-        Event::Signal { name, end } => format!("{name} has no effect: the cluster continues, and `{end}` ends it"),
-        Event::Ending => {
-            "ending: writes are frozen, the nodes come to the same state (again to end at once)".to_owned()
-        }
-        Event::Equal { index, nodes } => format!("{nodes} nodes have applied the same, up to log index {index}"),
-        Event::NotEqual { applied } => {
-            format!("the nodes have not come to the same state in time ({}); ending all the same", applied.join(", "))
-        }
-        Event::Ended => "all nodes have ended".to_owned(),
+        Event::NoLeader => "no leader: an election is running, or there is no quorum".to_owned(),
+        Event::Signal { name, end } => format!("{name} has no effect: the cluster continues, and `{end}` stops it"),
+        Event::Ending => "stopping writes and waiting for the nodes to catch up (Ctrl-C again kills them)".to_owned(),
+        Event::Equal { index, nodes } => format!("{nodes} nodes have applied the log up to index {index}"),
+        Event::NotEqual { applied } => format!("not all nodes caught up ({}); stopping anyway", applied.join(", ")),
+        Event::Ended => "all nodes have stopped".to_owned(),
     }
 }

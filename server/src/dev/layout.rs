@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use calamus_engine::Engine;
 use calamus_engine::env::{Disk, RealDisk};
+use calamus_harness::ports::free_address;
 use serde::{Deserialize, Serialize};
 
 use super::DevOptions;
@@ -12,27 +13,25 @@ use crate::failure::Failure;
 use crate::serve::PID_FILE;
 use crate::small_file;
 
-/// Where the first node of a new cluster listens, if it can.
+/// The preferred port of a new cluster's first node.
 pub const DEFAULT_FIRST_PORT: u16 = 7001;
-/// How many blocks of ports are tried before any free ports are taken.
-const BLOCKS: u16 = 10;
-const BLOCK_STEP: u16 = 100;
+/// How many blocks of consecutive ports are tried before falling back to any free ports.
+const BLOCKS: usize = 10;
+const BLOCK_STEP: usize = 100;
 const FILE: &str = "dev.json";
-/// How many nodes there are if nothing says otherwise.
 const DEFAULT_NODES: u8 = 3;
 
-/// The cluster as it lies on disk.
+/// The cluster's directory and nodes.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// DIR.
     pub dir: PathBuf,
-    /// In order of name.
-    pub nodes: Vec<Place>,
+    /// Ordered by name.
+    pub nodes: Vec<DevNode>,
 }
 
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct DevNode {
     /// n1, n2, ...
     pub name: String,
     /// HOST:PORT.
@@ -40,8 +39,8 @@ pub struct Place {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Kept {
-    nodes: Vec<Place>,
+struct SavedLayout {
+    nodes: Vec<DevNode>,
 }
 
 impl Layout {
@@ -50,36 +49,44 @@ impl Layout {
         self.dir.join(name)
     }
 
-    /// Where a node's output goes.
+    /// The file that receives a node's output.
     pub fn log(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}.log"))
     }
 
-    /// The command that starts a node again by hand.
-    pub fn again(&self, name: &str) -> String {
-        format!("{} serve --dir {}", program(), self.node_dir(name).display())
+    /// The shell command that restarts a node.
+    pub fn restart_command(&self, name: &str) -> String {
+        format!("{} serve --dir {}", program(), shell_path(&self.node_dir(name)))
     }
 
-    /// Whether a node has a database, so that it starts again by its directory alone.
+    /// Whether a node has a database, and so needs no flags for a first start.
     pub fn has_database(&self, name: &str) -> bool {
         Engine::exists(&RealDisk::new(), &self.node_dir(name)).unwrap_or(false)
     }
 
-    /// All addresses, separated by commas, as `--endpoints` takes them.
+    /// All addresses, as a value for `--endpoints`.
     pub fn endpoints(&self) -> String {
         self.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",")
     }
 }
 
-/// How this program was called, for commands to copy.
+/// The shell word that runs this program from any directory. `cargo run` starts it by a relative path.
 pub fn program() -> String {
-    std::env::args().next().unwrap_or_else(|| "calamus".to_owned())
+    let program = std::env::args().next().unwrap_or_else(|| "calamus".to_owned());
+    if program.contains('/') { shell_path(Path::new(&program)) } else { program }
 }
 
-/// The lock of DIR; freed when dropped.
+/// Converts a path to an absolute one, quoted for a shell if necessary.
+pub fn shell_path(path: &Path) -> String {
+    let path = std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
+    let plain = path.chars().all(|char| char.is_alphanumeric() || "/._-".contains(char));
+    if plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+}
+
+/// The lock on the cluster's directory. Dropping it releases the lock.
 pub type Lock = Box<dyn Send + Sync>;
 
-/// Reads the layout of DIR, or makes one with free ports and keeps it.
+/// Locks the directory and reads its layout. Assigns free ports to any new nodes and saves them.
 pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
     let dir = &options.dir;
     let disk = RealDisk::new();
@@ -89,7 +96,7 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
     if Engine::exists(&disk, dir).map_err(|error| cannot(&error))? {
         return Err(Failure::new(
             format!("{} is the directory of a single node", dir.display()),
-            "`dev` keeps a directory for each of its nodes in one of its own",
+            "`dev` needs a directory of its own, with a subdirectory for each node",
             format!("give another --dir, or start that node with `calamus serve --dir {}`", dir.display()),
         ));
     }
@@ -100,29 +107,30 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
         Failure::new(
             format!("{} is in use", dir.display()),
             "another `calamus dev` runs on it",
-            format!("end that one{end}, or give another --dir"),
+            format!("stop it{end}, or give another --dir"),
         )
     })?;
-    // Only for the message above: a full disk must not keep a cluster from starting.
+    // The file only serves the message above, so a full disk must not prevent the start.
     let _ = small_file::write(&disk, dir, PID_FILE, format!("{}\n", std::process::id()).as_bytes());
     let kept = match small_file::read(&disk, dir, FILE).map_err(|error| cannot(&error))? {
         None => Vec::new(),
         Some(bytes) => {
-            let kept: Kept = serde_json::from_slice(&bytes).map_err(|error| cannot(&format!("{FILE}: {error}")))?;
+            let kept: SavedLayout =
+                serde_json::from_slice(&bytes).map_err(|error| cannot(&format!("{FILE}: {error}")))?;
             check(&kept.nodes).map_err(|why| cannot(&format!("{FILE}: {why}")))?;
             kept.nodes
         }
     };
     let nodes = grow(kept.clone(), options)?;
     if nodes != kept {
-        let bytes = serde_json::to_vec_pretty(&Kept { nodes: nodes.clone() }).expect("strings are always JSON");
+        let bytes = serde_json::to_vec_pretty(&SavedLayout { nodes: nodes.clone() }).expect("strings are always JSON");
         small_file::write(&disk, dir, FILE, &bytes).map_err(|error| cannot(&error))?;
     }
     Ok((Layout { dir: dir.clone(), nodes }, lock))
 }
 
-/// The file may have been edited: a name becomes a path.
-fn check(nodes: &[Place]) -> Result<(), String> {
+/// Validates the file, which may have been edited. A node's name becomes a path.
+fn check(nodes: &[DevNode]) -> Result<(), String> {
     for node in nodes {
         crate::config::node_name(&node.name)?;
         node.address.parse::<crate::endpoint::Endpoint>()?;
@@ -130,49 +138,34 @@ fn check(nodes: &[Place]) -> Result<(), String> {
     Ok(())
 }
 
-fn grow(mut nodes: Vec<Place>, options: &DevOptions) -> Result<Vec<Place>, Failure> {
+fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, Failure> {
     let had = nodes.len();
     let wanted = options.nodes.map_or(if had == 0 { usize::from(DEFAULT_NODES) } else { had }, usize::from);
     if wanted < had {
         return Err(Failure::new(
             format!("{} has {had} nodes, not {wanted}", options.dir.display()),
-            "a node does not leave a cluster by not being started",
+            "a node remains a member even if it is not started",
             format!("start all with --nodes {had} and use `calamus cluster remove NAME`, or give another --dir"),
         ));
     }
-    let ports = free_ports(options.first_port, had, wanted - had)
-        .map_err(|error| Failure::new("cannot find free ports on 127.0.0.1", error, "end what uses them"))?;
-    nodes.extend(
-        ports
-            .into_iter()
-            .enumerate()
-            .map(|(at, port)| Place { name: format!("n{}", had + at + 1), address: format!("127.0.0.1:{port}") }),
-    );
+    let addresses = free_addresses(options.first_port, had..wanted).map_err(|error| {
+        Failure::new("cannot find free ports on 127.0.0.1", error, "stop the programs that use them")
+    })?;
+    nodes.extend((had + 1..).zip(addresses).map(|(number, address)| DevNode { name: format!("n{number}"), address }));
     Ok(nodes)
 }
 
-/// `count` free ports: first + skip and those that follow, or the same in the next blocks, or any.
-fn free_ports(first: u16, skip: usize, count: usize) -> std::io::Result<Vec<u16>> {
-    let take = |port: u16| TcpListener::bind(("127.0.0.1", port));
-    if first != 0 {
-        for block in 0..BLOCKS {
-            let Some(start) = (u32::from(first) + u32::from(block * BLOCK_STEP)).checked_add(skip as u32) else {
-                break;
-            };
-            let ports: Option<Vec<u16>> = (start..start + count as u32).map(|port| u16::try_from(port).ok()).collect();
-            let Some(ports) = ports else { break };
-            // Held together, so that no port is counted twice.
-            let held: Vec<_> = ports.iter().map_while(|port| take(*port).ok()).collect();
-            if held.len() == count {
-                return Ok(ports);
-            }
-        }
-    }
-    let held = (0..count).map(|_| take(0)).collect::<std::io::Result<Vec<_>>>()?;
-    held.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
+/// Finds a free address for each of `nodes`. Node k prefers port `first + k`, then the same offset in a later block.
+fn free_addresses(first: u16, nodes: std::ops::Range<usize>) -> std::io::Result<Vec<String>> {
+    let try_port = |port: usize| {
+        TcpListener::bind(("127.0.0.1", u16::try_from(port).ok()?)).ok().map(|_| format!("127.0.0.1:{port}"))
+    };
+    let mut blocks = (usize::from(first)..).step_by(BLOCK_STEP).take(if first == 0 { 0 } else { BLOCKS });
+    let preferred = blocks.find_map(|start| nodes.clone().map(|node| try_port(start + node)).collect());
+    preferred.map_or_else(|| nodes.map(|_| free_address()).collect(), Ok)
 }
 
-/// Makes a path short to read: relative to the current directory where it lies below it.
+/// Formats a path relative to the current directory, if it is inside that directory.
 pub fn short(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(&here).unwrap_or(path).display().to_string()
@@ -206,11 +199,11 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_are_taken_are_passed_over() {
+    fn ports_that_are_taken_are_skipped() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let found = free_ports(port, 0, 2).unwrap();
+        let found = free_addresses(port, 0..2).unwrap();
         assert_eq!(found.len(), 2);
-        assert!(!found.contains(&port));
+        assert!(!found.contains(&format!("127.0.0.1:{port}")));
     }
 }

@@ -1,26 +1,26 @@
-//! `calamus dev`: a whole cluster on this machine, each node a child process `calamus serve`.
+//! `calamus dev`: a cluster on this machine, with each node in a child process.
 //!
 //! ```text
 //! DIR/dev.json    names and addresses, kept for the next start
-//! DIR/lock        one `dev` at a time
-//! DIR/pid         its process id
-//! DIR/nK/         the directory of node nK, with its `pid`
-//! DIR/nK.log      what nK wrote to stdout and stderr
+//! DIR/lock        allows only one `dev` at a time
+//! DIR/pid         the process id of `dev`
+//! DIR/nK/         the directory of node nK, with its own `pid`
+//! DIR/nK.log      the stdout and stderr of nK
 //! ```
 //!
-//! Contract: no child outlives this process, however it ends: at an orderly end they are ended in order, at a panic
-//! they are killed, and if this process is killed the system kills them (see `parent`). A node that exits is shown, with
-//! the command that starts it again, and is not started again by itself: a database that restarts a crashing node hides
-//! the crash. A node that was started by hand meanwhile is one of the cluster, is shown when it ends, and is ended with
-//! it (see `by_hand`); whoever else answers at an address of this cluster is left alone (see `watch`).
+//! No child outlives this process. A shutdown stops the children in order, and an error or a panic kills them. If this
+//! process is killed, the kernel kills them.
+//!
+//! When a node exits, `dev` prints the command that restarts it. It does not restart the node, because that would hide
+//! a crash. A node that the user restarts by hand is monitored and shut down like the others. Any other process on one
+//! of the cluster's ports is left alone.
 
-mod by_hand;
 mod child;
-mod ending;
 mod event;
 mod layout;
-mod starting;
-mod watch;
+mod monitor;
+mod shutdown;
+mod start;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,21 +32,21 @@ use crate::signals::{Harmless, take};
 use crate::{output, parent};
 use child::Children;
 use event::{Event, Printer};
-use watch::Watch;
+use monitor::Monitor;
 
 pub use layout::DEFAULT_FIRST_PORT;
 
-/// How often the nodes are asked how they are.
+/// How often the nodes' status is polled.
 const TICK: Duration = Duration::from_millis(250);
 
-/// What `calamus dev` was asked for.
+/// The options of `calamus dev`.
 #[derive(Clone, Debug)]
 pub struct DevOptions {
-    /// How many nodes; `None` for as many as DIR has, else 3.
+    /// The number of nodes. `None` keeps the size of an existing cluster, and means 3 for a new one.
     pub nodes: Option<u8>,
-    /// DIR.
+    /// The cluster's directory.
     pub dir: PathBuf,
-    /// The port of the first node of a new DIR, if it and those that follow are free; 0 for any free ports.
+    /// The preferred port of a new cluster's first node. The other nodes use the next ports. 0 picks any free ports.
     pub first_port: u16,
     /// The log filter of the nodes.
     pub log: String,
@@ -54,53 +54,52 @@ pub struct DevOptions {
     pub json: bool,
 }
 
-/// Runs the cluster until it is told to end.
+/// Runs the cluster until SIGINT or SIGTERM.
 pub fn run(options: &DevOptions) -> Result<(), Failure> {
     output::start(if options.json { lost_events } else { lost_lines })?;
     parent::tie();
-    // On one thread, the main one: on Linux the children are tied to the thread that started them.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::new("cannot start", error, "check the limits of this user (`ulimit -a`)"))?;
-    runtime.block_on(run_here(options))
+    runtime.block_on(supervise(options))
 }
 
-async fn run_here(options: &DevOptions) -> Result<(), Failure> {
+async fn supervise(options: &DevOptions) -> Result<(), Failure> {
     let printer = Printer { json: options.json };
-    let mut asked = Asked::new(printer)?;
+    let mut signals = DevSignals::new(printer)?;
     let (layout, _lock) = layout::load_or_plan(options)?;
-    let mut children = Children::new(layout.clone(), options.log.clone());
-    let mut watch = Watch::new(layout.clone());
+    let mut children = Children::new(layout.clone(), options.log.clone())?;
+    let mut monitor = Monitor::new(layout.clone());
     tokio::select! {
-        started = starting::start(&mut children, &mut watch, &printer) => started?,
-        () = asked.wait() => {
+        started = start::start(&mut children, &mut monitor, &printer) => started?,
+        () = signals.wait() => {
             printer.print(&Event::Ending);
-            children.kill_all().await;
             return Ok(());
         }
     }
-    printer.table(&layout, &watch);
+    printer.table(&layout, &monitor);
     loop {
         tokio::select! {
             exit = children.next_exit() => printer.print(&Event::Exited {
-                again: layout.again(&exit.name),
+                again: layout.restart_command(&exit.name),
                 name: exit.name,
                 how: exit.how,
             }),
             () = tokio::time::sleep(TICK) => {
-                for event in watch.look(&children).await {
+                for event in monitor.poll(&children).await {
                     printer.print(&event);
                 }
             }
-            () = asked.wait() => break,
+            () = signals.wait() => break,
         }
     }
     tokio::select! {
-        ended = ending::end(&mut children, &mut watch, &printer) => ended,
-        () = asked.wait() => {
-            ending::kill_all(&mut children, &watch).await;
-            Err(Failure::new("ended at once, because it was asked twice", "the nodes were killed", "start it again on the same --dir"))
+        stopped = shutdown::shut_down(&mut children, &monitor, &printer) => stopped,
+        () = signals.wait() => {
+            shutdown::kill_all(&mut children).await;
+            let next = "start again with the same --dir";
+            Err(Failure::new("a second signal aborted the shutdown", "the nodes were killed", next))
         }
     }
 }
@@ -113,21 +112,21 @@ fn lost_events(lost: u64, why: &str) -> String {
     serde_json::json!({"event": "lost", "events": lost, "why": why}).to_string()
 }
 
-/// The signals that end the cluster, and those that do not.
-struct Asked {
+/// The signals that `dev` handles.
+struct DevSignals {
     interrupt: Signal,
     terminate: Signal,
     harmless: Harmless,
     printer: Printer,
 }
 
-impl Asked {
-    fn new(printer: Printer) -> Result<Asked, Failure> {
+impl DevSignals {
+    fn new(printer: Printer) -> Result<DevSignals, Failure> {
         let (interrupt, terminate) = (take(SignalKind::interrupt())?, take(SignalKind::terminate())?);
-        Ok(Asked { interrupt, terminate, harmless: Harmless::new()?, printer })
+        Ok(DevSignals { interrupt, terminate, harmless: Harmless::new()?, printer })
     }
 
-    /// Waits until the cluster is to end.
+    /// Waits for SIGINT or SIGTERM, and reports ignored signals meanwhile.
     async fn wait(&mut self) {
         loop {
             tokio::select! {

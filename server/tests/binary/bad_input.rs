@@ -4,11 +4,11 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
-use std::path::Path;
 use std::process::Stdio;
 
-use crate::common::{Node, calamus, content, run, stderr};
 use rustix::process::Signal;
+
+use crate::common::{Node, calamus, content, free_address, run, stderr, text};
 
 const DONE: i32 = 0;
 const FAILED: i32 = 1;
@@ -24,10 +24,6 @@ fn refused(arguments: &[&str], code: i32, words: &[&str]) {
         assert!(text.contains(word), "{arguments:?} does not say `{word}`: {text}");
     }
     assert!(!text.contains("panicked"), "{arguments:?}: {text}");
-}
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("temporary paths are UTF-8")
 }
 
 #[test]
@@ -86,7 +82,7 @@ fn a_first_start_needs_its_flags_and_makes_nothing_without_them() {
     refused(&everywhere, FAILED, &["--advertise"]);
     let nowhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "no.such.host.invalid:1"];
     refused(&nowhere, FAILED, &["no.such.host.invalid"]);
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let nobody = free_address();
     let join =
         ["serve", "--dir", at, "--name", "n1", "--listen", "127.0.0.1:0", "--join", &nobody, "--join-wait-s", "0"];
     refused(&join, FAILED, &[&nobody, "check the address after --join"]);
@@ -127,7 +123,7 @@ fn a_port_in_use() {
 
 #[test]
 fn nobody_at_the_endpoints() {
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let nobody = free_address();
     refused(&["cluster", "status", "--endpoints", &nobody], FAILED, &[&nobody, "--endpoints"]);
     refused(&["cluster", "remove", "n1", "--endpoints", &nobody], FAILED, &["n1", &nobody]);
 }
@@ -136,7 +132,7 @@ fn nobody_at_the_endpoints() {
 fn one_process_and_one_name_and_one_cluster_for_a_directory() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, other) = (temp.path().join("n1"), temp.path().join("other"));
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::start(&dir, &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"]);
     let mut second = Node::bootstrap(&other, "n1");
 
     let pid = node.process.id().to_string();
@@ -149,15 +145,15 @@ fn one_process_and_one_name_and_one_cluster_for_a_directory() {
     assert!(!twin.exists(), "no directory was made");
     assert_eq!(run(&["cluster", "status", "--endpoints", &node.address]).status.code(), Some(DONE));
 
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(DONE));
+    node.process.stop(Signal::TERM);
     refused(&["serve", "--dir", text(&dir), "--name", "n2"], FAILED, &["n1", "n2", "--name"]);
     let wrong = ["serve", "--dir", text(&dir), "--join", &second.address];
     refused(&wrong, FAILED, &["another cluster", &second.address, "--join"]);
-    assert_eq!(second.process.end(Signal::TERM).code(), Some(DONE));
+    second.process.stop(Signal::TERM);
     // It is still what it was.
     let mut again = Node::start(&dir, &[]);
     assert_eq!(again.address, node.address);
-    assert_eq!(again.process.end(Signal::TERM).code(), Some(DONE));
+    again.process.stop(Signal::TERM);
 }
 
 #[test]
@@ -165,7 +161,7 @@ fn a_damaged_directory() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(DONE));
+    node.process.stop(Signal::TERM);
     let meta = dir.join("node.meta");
     let good = fs::read(&meta).unwrap();
     let mut bad = good.clone();
@@ -177,7 +173,7 @@ fn a_damaged_directory() {
     assert_eq!(content(&dir), before, "nothing was changed");
     fs::write(&meta, &good).unwrap();
     let mut node = Node::start(&dir, &[]);
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(DONE));
+    node.process.stop(Signal::TERM);
 }
 
 /// Runs the binary with this on its standard input, through a pipe; its exit code and its stdout.
@@ -219,5 +215,5 @@ fn documents_go_in_by_a_pipe_and_come_back() {
     assert!(code == DONE && said.starts_with("stdin is empty"), "{said}");
     let position = temp.path().join("position");
     assert_eq!(at(&format!("load - --tree x --key id --position {}", text(&position)), documents).0, USAGE);
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(DONE));
+    node.process.stop(Signal::TERM);
 }

@@ -1,8 +1,9 @@
 //! `calamus cluster` when nodes hang or are not there: other endpoints are asked, and the answer comes in time.
 
-use crate::common::{Node, Process, run, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use crate::common::{Node, Process, free_address, voters};
 
 /// Runs `calamus cluster ... --json`, which must end by itself; its exit code and its answer.
 fn cluster(log: &std::path::Path, arguments: &[&str]) -> (Option<i32>, Value) {
@@ -16,13 +17,8 @@ fn cluster(log: &std::path::Path, arguments: &[&str]) -> (Option<i32>, Value) {
 fn an_endpoint_that_hangs_is_passed_over_and_a_change_without_a_quorum_is_answered() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let join = ["--name", "n2", "--listen", "127.0.0.1:0", "--join", &n1.address];
-    let n2 = Node::start(&temp.path().join("n2"), &join);
-    wait_for("both are voters", || {
-        let output = run(&["cluster", "status", "--json", "--endpoints", &n1.address]);
-        let status: Value = serde_json::from_slice(&output.stdout).ok()?;
-        status["nodes"].as_array()?.iter().all(|node| node["voter"] == true).then_some(())
-    });
+    let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
+    voters(&n1.address, 2);
     n2.process.signal(Signal::STOP);
     let endpoints = format!("{},{}", n2.address, n1.address);
     let log = temp.path().join("cluster.log");
@@ -40,7 +36,7 @@ fn an_endpoint_that_hangs_is_passed_over_and_a_change_without_a_quorum_is_answer
 #[test]
 fn nobody_there_is_an_answer_in_json_too() {
     let temp = tempfile::tempdir().unwrap();
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let nobody = free_address();
     let (code, answer) = cluster(&temp.path().join("log"), &["status", "--endpoints", &nobody]);
     assert_eq!((code, &answer["error"]), (Some(1), &Value::from("unreachable")), "{answer}");
 }

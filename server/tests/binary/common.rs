@@ -1,202 +1,298 @@
-//! Real processes of the binary, each ended with its test.
+//! Runs the binary for tests, through the harness. Failures panic, and every process is killed when its handle is dropped.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+pub use calamus_harness::LIMIT;
+use calamus_harness::process;
+use calamus_harness::serve::{self, SERVE};
+use rustix::process::{Pid, Signal, test_kill_process};
+use serde_json::Value;
 
-/// Nothing in these tests takes longer, on a slow machine either.
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const BINARY: &str = env!("CARGO_BIN_EXE_calamus");
+pub const DONE: Option<i32> = Some(0);
+pub const FAILED: Option<i32> = Some(1);
 
-/// The binary, without what the environment of the tests may say to it.
+/// A command that runs the binary, unaffected by `CALAMUS_*` variables of the test's environment.
 pub fn calamus(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_calamus"));
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("CALAMUS_")) {
-        command.env_remove(name);
-    }
+    let mut command = process::clean_command(BINARY);
     command.args(arguments);
     command
 }
 
-/// Runs the binary to its end.
+/// Runs the binary until it exits.
 pub fn run(arguments: &[&str]) -> Output {
     let output = calamus(arguments).stdin(Stdio::null()).output().expect("the binary runs");
     assert!(output.status.code().is_some(), "{arguments:?} was killed: {output:?}");
     output
 }
 
-/// What a command wrote to stderr.
+/// Runs a command that must succeed, and returns its stdout.
+#[track_caller]
+pub fn run_ok(arguments: &[&str]) -> String {
+    let output = run(arguments);
+    assert_eq!(output.status.code(), DONE, "{arguments:?}: {}{}", stdout(&output), stderr(&output));
+    stdout(&output)
+}
+
+/// Runs a command with `--json`. Returns `None` if it prints no JSON.
+pub fn run_json(arguments: &[&str]) -> Option<Value> {
+    serde_json::from_slice(&run(&[arguments, &["--json"]].concat()).stdout).ok()
+}
+
+pub fn stdout(output: &Output) -> String {
+    String::from_utf8(output.stdout.clone()).expect("stdout is UTF-8")
+}
+
 pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Asks until there is an answer; panics with `what` when it takes too long.
-pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + LIMIT;
+pub fn text(path: &Path) -> &str {
+    path.to_str().expect("temporary paths are UTF-8")
+}
+
+/// An address that no other test and no outgoing connection takes.
+pub fn free_address() -> String {
+    calamus_harness::ports::free_address().expect("a free port")
+}
+
+/// Polls until there is a result. Panics with `what` after [`LIMIT`].
+pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let began = Instant::now();
     loop {
-        if let Some(found) = ask() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < until, "waited too long: {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        assert!(began.elapsed() < LIMIT, "timed out: {what}");
+        // Many polls start a process, so back off and leave the CPU to concurrent tests.
+        std::thread::sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)));
     }
 }
 
-/// Whether a process of this id is there.
 pub fn is_alive(pid: u32) -> bool {
     test_kill_process(Pid::from_raw(pid as i32).expect("a process id is positive")).is_ok()
 }
 
-/// A running process; killed when dropped.
+/// The status of all members according to `endpoints`, or `None` if no node responds.
+pub fn members(endpoints: &str) -> Option<Vec<Value>> {
+    run_json(&["cluster", "status", "--endpoints", endpoints])?["nodes"].as_array().cloned()
+}
+
+/// Waits until there are `count` members and all are reachable voters. Returns their status.
+pub fn voters(endpoints: &str, count: usize) -> Vec<Value> {
+    let votes = |node: &Value| node["voter"] == true && node["unreachable"] == false;
+    wait_for("every node is a reachable voter", || {
+        members(endpoints).filter(|nodes| nodes.len() == count && nodes.iter().all(votes))
+    })
+}
+
+/// A process whose stdout a test reads line by line. Its stderr goes to a log.
 pub struct Process {
-    child: Child,
-    lines: std::sync::mpsc::Receiver<String>,
+    child: process::Process,
+    lines: mpsc::Receiver<String>,
     log: PathBuf,
-    ended: bool,
 }
 
 impl Process {
-    /// Starts the binary; what it logs goes to the file `log`.
+    /// Starts the binary.
     pub fn start(arguments: &[&str], log: &Path) -> Process {
-        Process::start_with(arguments, log, &[])
+        Process::spawn(calamus(arguments), log)
     }
 
-    /// The same, with more in its environment.
-    pub fn start_with(arguments: &[&str], log: &Path, environment: &[(&str, String)]) -> Process {
-        let log_file = File::options().create(true).append(true).open(log).expect("a log can be written");
-        let mut command = calamus(arguments);
-        command.envs(environment.iter().map(|(name, value)| (name, value)));
-        Process::spawn(command, log_file, log)
+    /// Starts a node in `dir` without waiting for it.
+    pub fn serve(dir: &Path, flags: &[&str], log: &Path) -> Process {
+        Process::spawn(serve_command(dir, flags), log)
     }
 
-    /// Starts what may be set up in any way; its stderr goes to `stderr`, and `log` is where that can be read.
-    pub fn spawn(mut command: Command, stderr: impl Into<Stdio>, log: &Path) -> Process {
-        let mut child = command
-            // A process of the tests that is killed takes its nodes along. The system counts the thread as the parent:
-            // a test ends what it started on the thread that started it.
-            .env("CALAMUS_PARENT", std::process::id().to_string())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(stderr)
-            .spawn()
-            .expect("the binary starts");
-        let lines = read_lines(child.stdout.take().expect("stdout is a pipe"));
-        Process { child, lines, log: log.to_path_buf(), ended: false }
+    /// Starts any command.
+    pub fn spawn(command: Command, log: &Path) -> Process {
+        let file = File::options().create(true).append(true).open(log).expect("the log is writable");
+        Process::spawn_with_stderr(command, file.into(), log)
     }
 
-    /// Its process id.
+    /// Starts a command whose stderr goes to a place of the caller's choice.
+    pub fn spawn_with_stderr(mut command: Command, stderr: Stdio, log: &Path) -> Process {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        command.stdout(writer).stderr(stderr);
+        let child = process::Process::spawn_redirected(command, log).expect("the program starts");
+        // A thread reads the pipe, so that a test can wait for a line with a timeout.
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || {
+            BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        Process { child, lines, log: log.to_owned() }
+    }
+
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// The next line of stdout that `pick` takes.
+    /// Waits for the next line of stdout that `pick` accepts.
     pub fn line<T>(&mut self, what: &str, pick: impl Fn(&str) -> Option<T>) -> T {
         let until = Instant::now() + LIMIT;
         loop {
-            match self.lines.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok(line) => {
-                    if let Some(found) = pick(&line) {
-                        return found;
-                    }
-                }
-                Err(error) => panic!("no line with {what} ({error}); its log:\n{}", self.read_log()),
+            let line = self.lines.recv_timeout(until.saturating_duration_since(Instant::now()));
+            if let Some(found) = pick(&line.unwrap_or_else(|error| panic!("no line with {what}: {error}"))) {
+                return found;
             }
         }
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_raw(self.child.id() as i32).expect("a process id is positive"), signal)
-            .expect("the process is there");
+        self.child.signal(signal).expect("the process exists");
     }
 
-    /// Waits for its end.
+    /// Waits until the process exits.
     pub fn wait(&mut self) -> ExitStatus {
-        let status = wait_for("the end of a process", || self.child.try_wait().expect("a child can be waited for"));
-        self.ended = true;
-        status
+        wait_for("the exit of a process", || self.child.try_wait())
     }
 
-    /// Sends a signal and waits for the end.
+    /// Sends a signal and waits until the process exits.
     pub fn end(&mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
         self.wait()
     }
 
-    /// What it has logged.
+    /// Sends a signal and asserts that the process exits with code 0.
+    #[track_caller]
+    pub fn stop(&mut self, signal: Signal) {
+        assert_eq!(self.end(signal).code(), DONE);
+    }
+
     pub fn read_log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits until the log contains `words`.
+    pub fn wait_for_log(&self, words: &str) {
+        wait_for(words, || self.read_log().contains(words).then_some(()));
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if !self.ended {
-            let _ = self.child.kill();
-            let _ = self.child.wait();
-        }
         if std::thread::panicking() {
-            eprintln!("---- log of process {} ----\n{}", self.child.id(), self.read_log());
+            eprintln!("---- log of process {} ----\n{}", self.id(), self.read_log());
         }
     }
 }
 
-/// Reads lines on a thread, so that a test can wait for one with a time limit.
-fn read_lines(stdout: ChildStdout) -> std::sync::mpsc::Receiver<String> {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-            if sender.send(line).is_err() {
-                break;
-            }
-        }
-    });
-    receiver
+/// The command that runs the node in `dir`.
+pub fn serve_command(dir: &Path, flags: &[&str]) -> Command {
+    let mut command = serve::command(calamus(&[]), SERVE, dir);
+    command.args(flags);
+    command
 }
 
-/// A node of its own, in a directory of the test.
+/// A running node. Its log is next to its directory.
 pub struct Node {
-    /// The process.
     pub process: Process,
-    /// HOST:PORT.
+    /// The HOST:PORT that the node has announced.
     pub address: String,
 }
 
 impl Node {
-    /// Starts a node and waits until it is ready.
-    pub fn start(dir: &Path, more: &[&str]) -> Node {
-        let mut node = Node::spawn(dir, more);
-        node.ready();
-        node
+    /// Waits until a started node announces its address.
+    pub fn listening(mut process: Process) -> Node {
+        let address = process.line("its address", |line| Some(line.split_once(" listens on ")?.1.to_owned()));
+        Node { process, address }
     }
 
-    /// Waits until it is ready.
+    /// Starts a node and waits until it listens. It may never become ready.
+    pub fn spawn(dir: &Path, flags: &[&str]) -> Node {
+        Node::spawn_with(dir, flags, &[])
+    }
+
+    /// Like [`Node::spawn`], with extra environment variables.
+    pub fn spawn_with(dir: &Path, flags: &[&str], environment: &[(&str, String)]) -> Node {
+        let mut command = serve_command(dir, flags);
+        command.envs(environment.to_vec());
+        Node::listening(Process::spawn(command, &dir.with_extension("log")))
+    }
+
+    /// Starts a node and waits until it is ready.
+    pub fn start(dir: &Path, flags: &[&str]) -> Node {
+        Node::spawn(dir, flags).when_ready()
+    }
+
+    /// Starts the first node of a new cluster.
+    pub fn bootstrap(dir: &Path, name: &str) -> Node {
+        Node::start(dir, &serve::first_start(name, &free_address(), None))
+    }
+
+    /// Starts a new node that joins the cluster at `host`.
+    pub fn join(dir: &Path, name: &str, host: &str) -> Node {
+        Node::start(dir, &serve::first_start(name, &free_address(), Some(host)))
+    }
+
+    /// Waits until the node announces that it is ready.
     pub fn ready(&mut self) {
         self.process.line("readiness", |line| line.contains(" is ready").then_some(()));
     }
 
-    /// Starts a node that may not become ready; it listens.
-    pub fn spawn(dir: &Path, more: &[&str]) -> Node {
-        Node::spawn_with(dir, more, &[])
+    pub fn when_ready(mut self) -> Node {
+        self.ready();
+        self
     }
 
-    /// The same, with more in its environment.
-    pub fn spawn_with(dir: &Path, more: &[&str], environment: &[(&str, String)]) -> Node {
-        let dir_text = dir.to_str().expect("temporary paths are UTF-8");
-        let mut arguments = vec!["serve", "--dir", dir_text];
-        arguments.extend(more);
-        let log = dir.with_extension("log");
-        let mut process = Process::start_with(&arguments, &log, environment);
-        let address = process.line("its address", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
-        Node { process, address }
+    /// Writes a key of the tree `t` through this node.
+    #[track_caller]
+    pub fn put(&self, key: &str, value: &str) {
+        run_ok(&["put", "t", key, value, "--endpoints", &self.address]);
+    }
+}
+
+/// A temporary directory for nodes whose configuration has one backup target, named `near`.
+pub struct BackupBed {
+    temp: tempfile::TempDir,
+    pub config: PathBuf,
+    /// The URL of the target.
+    pub place: String,
+    /// Extra environment variables for every node.
+    pub environment: Vec<(&'static str, String)>,
+}
+
+impl BackupBed {
+    /// The target is the subdirectory `backups`. `schedule` is the rest of its configuration.
+    pub fn new(schedule: &str) -> BackupBed {
+        let temp = tempfile::tempdir().unwrap();
+        let (place, config) = (format!("file://{}/backups", text(temp.path())), temp.path().join("node.toml"));
+        let bed = BackupBed { temp, config, place, environment: Vec::new() };
+        bed.schedule(schedule);
+        bed
     }
 
-    /// Starts the first node of a cluster, on a free port.
-    pub fn bootstrap(dir: &Path, name: &str) -> Node {
-        Node::start(dir, &["--name", name, "--listen", "127.0.0.1:0", "--bootstrap"])
+    /// The target is a prefix in the bucket of `server`.
+    pub fn in_bucket(server: &crate::s3::S3Server, prefix: &str) -> BackupBed {
+        let place = format!("s3://{}/{prefix}", crate::s3::BUCKET);
+        let bed = BackupBed { place, environment: server.environment(), ..BackupBed::new("") };
+        bed.schedule("");
+        bed
+    }
+
+    /// Rewrites the configuration for nodes that start later.
+    pub fn schedule(&self, schedule: &str) {
+        std::fs::write(&self.config, format!("[backup.targets.near]\nurl = \"{}\"\n{schedule}", self.place)).unwrap();
+    }
+
+    pub fn dir(&self, name: &str) -> PathBuf {
+        self.temp.path().join(name)
+    }
+
+    /// Starts a node on a new port and waits until it listens.
+    pub fn spawn(&self, name: &str, flags: &[&str]) -> Node {
+        let own = ["--name", name, "--listen", &free_address(), "--config", text(&self.config)];
+        Node::spawn_with(&self.dir(name), &[&own, flags].concat(), &self.environment)
+    }
+
+    /// Starts a node on a new port and waits until it is ready.
+    pub fn node(&self, name: &str, flags: &[&str]) -> Node {
+        self.spawn(name, flags).when_ready()
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use crate::common::{Process, calamus, is_alive, run, stderr, wait_for};
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Operation, Put, TxnRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+use crate::common::{BINARY, LIMIT, Node, Process, calamus, is_alive, members, run, stderr, stdout, text, wait_for};
 
 /// A running `dev` on free ports, and its nodes.
 struct Dev {
@@ -23,10 +24,9 @@ impl Dev {
     }
 
     fn start_with(dir: &Path, environment: &[(&str, String)]) -> Dev {
-        let dir_text = dir.to_str().expect("temporary paths are UTF-8");
-        let log = dir.with_extension("log");
-        let arguments = ["dev", "--dir", dir_text, "--first-port", "0", "--json"];
-        let mut process = Process::start_with(&arguments, &log, environment);
+        let mut command = calamus(&["dev", "--dir", text(dir), "--first-port", "0", "--json"]);
+        command.envs(environment.to_vec());
+        let mut process = Process::spawn(command, &dir.with_extension("log"));
         let started = process.line("all nodes up", |line| event(line, "started"));
         Dev { process, started, passed: Vec::new() }
     }
@@ -48,9 +48,7 @@ impl Dev {
     /// What `cluster status` says of all nodes, once they have these roles and all of them answer.
     fn nodes(&self, roles: &[&str]) -> Vec<Value> {
         wait_for("all nodes in their roles", || {
-            let output = run(&["cluster", "status", "--json", "--endpoints", self.endpoints()]);
-            let status: Value = serde_json::from_slice(&output.stdout).ok()?;
-            let nodes = status["nodes"].as_array()?.clone();
+            let nodes = members(self.endpoints())?;
             let mut found: Vec<_> = nodes.iter().map(|node| node["role"].as_str().unwrap_or_default()).collect();
             found.sort_unstable();
             let good = nodes.iter().all(|node| node["unreachable"] == false && node["voter"] == true);
@@ -92,7 +90,7 @@ fn kill(pid: u32, signal: Signal) {
 /// Puts through the node at `address`, trying on while there is no leader.
 async fn put(address: &str, key: &str) {
     let mut last = None;
-    let until = std::time::Instant::now() + crate::common::LIMIT;
+    let until = std::time::Instant::now() + LIMIT;
     while std::time::Instant::now() < until {
         if let Ok(mut client) = KvClient::connect(format!("http://{address}")).await {
             let (tree, key, value) = ("t".to_owned(), key.to_owned().into(), vec![5; 2000].into());
@@ -108,20 +106,10 @@ async fn put(address: &str, key: &str) {
     panic!("no put of {key} through {address}: {last:?}");
 }
 
-fn assert_equal_and_clean(dir: &Path, names: &[&str]) {
-    let data = |name: &str| std::fs::read(dir.join(name).join("g1/data")).expect("a data file");
-    let first = data(names[0]);
-    for name in names {
-        assert!(data(name) == first, "the data files of {} and {name} differ", names[0]);
-        let output = run(&["check", dir.join(name).to_str().expect("UTF-8")]);
-        assert_eq!(
-            output.status.code(),
-            Some(0),
-            "{name}: {}{}",
-            String::from_utf8_lossy(&output.stdout),
-            stderr(&output)
-        );
-    }
+fn assert_equal_and_clean(dir: &Path) {
+    let nodes = ["n1", "n2", "n3"].map(|name| dir.join(name));
+    assert!(nodes.iter().all(|node| node.join("g1/data").exists()), "a node was seeded");
+    calamus_harness::compare::clean_and_equal(Path::new(BINARY), &nodes).unwrap();
 }
 
 /// For each frame of a node: its index and hash.
@@ -169,12 +157,12 @@ async fn a_cluster_comes_up_loses_a_node_gets_it_back_and_ends_equal() {
     dev.nodes(&["follower", "follower", "leader"]);
     dev.assert_there(&keys);
 
-    assert_eq!(dev.process.end(Signal::TERM).code(), Some(0), "{}", dev.process.read_log());
+    dev.process.stop(Signal::TERM);
     assert_eq!(dev.event("equal")["nodes"], 3);
     dev.event("ended");
     assert_eq!(by_hand.wait().code(), Some(0), "{}", by_hand.read_log());
     assert!(dev.pids().iter().all(|pid| !is_alive(*pid)), "every child has ended");
-    assert_equal_and_clean(&dir, &["n1", "n2", "n3"]);
+    assert_equal_and_clean(&dir);
     let [one, two, three] = ["n1", "n2", "n3"].map(|name| frames(&dir, name));
     assert!(one.len() > 5 && one == two && two == three, "{one:?}\n{two:?}\n{three:?}");
 
@@ -183,8 +171,8 @@ async fn a_cluster_comes_up_loses_a_node_gets_it_back_and_ends_equal() {
     assert_eq!(again.endpoints(), dev.endpoints());
     put(again.field(0, "address").as_str().unwrap(), "another day").await;
     again.assert_there(&keys);
-    assert_eq!(again.process.end(Signal::INT).code(), Some(0), "{}", again.process.read_log());
-    assert_equal_and_clean(&dir, &["n1", "n2", "n3"]);
+    again.process.stop(Signal::INT);
+    assert_equal_and_clean(&dir);
 }
 
 #[tokio::test]
@@ -192,7 +180,7 @@ async fn a_cluster_that_runs_on_the_same_ports_is_not_taken_for_ones_own_and_is_
     let temp = tempfile::tempdir().unwrap();
     let [dir, other] = ["mine", "other"].map(|name| temp.path().join(name));
     let mut mine = Dev::start(&dir);
-    assert_eq!(mine.process.end(Signal::TERM).code(), Some(0), "{}", mine.process.read_log());
+    mine.process.stop(Signal::TERM);
     std::fs::create_dir(&other).unwrap();
     std::fs::copy(dir.join("dev.json"), other.join("dev.json")).unwrap();
     let mut other = Dev::start(&other);
@@ -207,7 +195,7 @@ async fn a_cluster_that_runs_on_the_same_ports_is_not_taken_for_ones_own_and_is_
 
     assert!(other.pids().iter().all(|pid| is_alive(*pid)));
     put(other.field(0, "address").as_str().unwrap(), "not frozen").await;
-    assert_eq!(other.process.end(Signal::TERM).code(), Some(0), "{}", other.process.read_log());
+    other.process.stop(Signal::TERM);
 }
 
 #[tokio::test]
@@ -216,7 +204,7 @@ async fn a_node_whose_directory_was_removed_takes_its_own_place() {
     let dir = temp.path().join("cluster");
     let mut dev = Dev::start(&dir);
     put(dev.field(0, "address").as_str().unwrap(), "old").await;
-    assert_eq!(dev.process.end(Signal::TERM).code(), Some(0), "{}", dev.process.read_log());
+    dev.process.stop(Signal::TERM);
     std::fs::remove_dir_all(dir.join("n2")).unwrap();
 
     let mut dev = Dev::start(&dir);
@@ -224,7 +212,7 @@ async fn a_node_whose_directory_was_removed_takes_its_own_place() {
     // The old self is gone: three, and all answer.
     dev.nodes(&["follower", "follower", "leader"]);
     dev.assert_there(&["old".to_owned(), "new".to_owned()]);
-    assert_eq!(dev.process.end(Signal::TERM).code(), Some(0), "{}", dev.process.read_log());
+    dev.process.stop(Signal::TERM);
     let data: Vec<_> = ["n1", "n2", "n3"].map(|name| data_file(&dir.join(name))).into();
     assert!(data[0] == data[1] && data[1] == data[2], "the data files differ");
 }
@@ -255,7 +243,7 @@ async fn a_node_without_a_quorum_is_not_healthy_until_there_is_one_again() {
     let mut watched = client.watch(of("calamus.v1.Kv")).await.unwrap().into_inner();
     let mut until = async |wanted| {
         let seen = async { while watched.message().await.unwrap().expect("the watch goes on").status() != wanted {} };
-        tokio::time::timeout(crate::common::LIMIT, seen).await.expect("the health changes");
+        tokio::time::timeout(LIMIT, seen).await.expect("the health changes");
     };
     until(Serving).await;
     for (node, name) in [(1, "n2"), (2, "n3")] {
@@ -269,7 +257,7 @@ async fn a_node_without_a_quorum_is_not_healthy_until_there_is_one_again() {
     dev.process.signal(Signal::HUP);
     assert_eq!(dev.event("signal")["name"], "SIGHUP");
     let n2 = dir.join("n2");
-    let _by_hand = Process::start(&["serve", "--dir", n2.to_str().unwrap()], &temp.path().join("by-hand.log"));
+    let _by_hand = Process::serve(&n2, &[], &temp.path().join("by-hand.log"));
     until(Serving).await;
 }
 
@@ -285,8 +273,7 @@ fn no_node_outlives_a_dev_that_is_killed() {
 
 /// Like `is_alive`, but an orphan that waits to be reaped by the system counts as gone.
 fn is_running(pid: u32) -> bool {
-    let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    is_alive(pid) && !state.rsplit(')').next().is_some_and(|rest| rest.trim_start().starts_with('Z'))
+    is_alive(pid) && calamus_harness::process::state(pid) != Some('Z')
 }
 
 #[test]
@@ -295,13 +282,13 @@ fn a_port_taken_by_another_process_is_told_and_no_node_is_left() {
     let dir = temp.path().join("cluster");
     let mut dev = Dev::start(&dir);
     let address = dev.field(2, "address").as_str().unwrap().to_owned();
-    assert_eq!(dev.process.end(Signal::TERM).code(), Some(0), "{}", dev.process.read_log());
+    dev.process.stop(Signal::TERM);
     let _taken = std::net::TcpListener::bind(&address).unwrap();
     let output = calamus(&["dev", "--dir", dir.to_str().unwrap()]).output().unwrap();
     let text = stderr(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(
-        text.contains("n3 ended") && text.contains(&address) && text.contains("another process has port"),
+        text.contains("n3 exited") && text.contains(&address) && text.contains("another process has port"),
         "{text}"
     );
     assert_eq!(processes_of(&dir), [] as [u32; 0], "no node is left");
@@ -326,7 +313,7 @@ fn nodes_started_by_hand_are_shown_when_they_end_and_do_not_outlive_the_cluster_
         kill(dev.pids()[1], Signal::KILL);
         assert_eq!(dev.event("exited")["name"], "n2");
         let n2 = dir.join("n2");
-        let by_hand = || Process::start(&["serve", "--dir", n2.to_str().unwrap()], &temp.path().join("by-hand.log"));
+        let by_hand = || Process::serve(&n2, &[], &temp.path().join("by-hand.log"));
         let mut first = by_hand();
         assert_eq!(dev.event("back")["name"], "n2");
         assert_eq!(first.end(Signal::KILL).code(), None);
@@ -342,8 +329,32 @@ fn nodes_started_by_hand_are_shown_when_they_end_and_do_not_outlive_the_cluster_
         }
         assert_eq!(dev.process.wait().code(), Some(1));
         let said = dev.process.read_log();
-        assert!(said.contains(if asked_twice { "asked twice" } else { "in good order: n2" }), "{said}");
+        assert!(said.contains(if asked_twice { "a second signal" } else { "shut down cleanly: n2" }), "{said}");
         assert_eq!(second.wait().code(), None, "it was killed");
         assert_eq!(processes_of(&dir), [] as [u32; 0], "no node is left");
     }
+}
+
+/// `cargo run` starts the binary by a relative path, and the user's second terminal is in another directory.
+#[test]
+fn the_suggested_commands_work_as_printed_from_another_directory() {
+    let temp = tempfile::TempDir::with_prefix("a user's clone").unwrap();
+    std::os::unix::fs::symlink(BINARY, temp.path().join("calamus")).unwrap();
+    let shell = |line: &str| {
+        let mut command = calamus_harness::process::clean_command("sh");
+        command.args(["-c", line]);
+        command
+    };
+    let mut command = shell("exec ./calamus dev --first-port 0");
+    command.current_dir(temp.path());
+    let mut dev = Process::spawn(command, &temp.path().join("log"));
+    dev.line("readiness", |line| line.starts_with("The cluster is ready").then_some(()));
+    for expected in ["", "good morning", "n3", ""] {
+        let line = dev.line("a command", |line| line.strip_prefix("  ").map(str::to_owned));
+        let output = shell(&line).output().unwrap();
+        assert!(output.status.success() && stdout(&output).contains(expected), "{line}: {output:?}");
+    }
+    let restart = dev.line("the exit of n1", |line| Some(format!("exec {}", line.split_once("restart it with: ")?.1)));
+    let _n1 = Node::listening(Process::spawn(shell(&restart), &temp.path().join("n1.log"))).when_ready();
+    dev.stop(Signal::INT);
 }

@@ -2,27 +2,17 @@
 
 use std::path::Path;
 
-use crate::common::{Node, Process, is_alive, run, wait_for};
+use calamus_harness::process::state;
 use rustix::process::Signal;
-use serde_json::Value;
 
-/// The state of a process as the system names it: `T` if it stands still.
-fn state(pid: u32) -> Option<char> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ")?.1.chars().next()
-}
+use crate::common::{Node, Process, is_alive, run, stderr, voters, wait_for};
 
 #[test]
 fn a_node_that_stands_still_goes_on_when_its_drill_is_told_to_end() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let join = ["--name", "n2", "--listen", "127.0.0.1:0", "--join", &n1.address];
-    let n2 = Node::start(&temp.path().join("n2"), &join);
-    wait_for("both are voters", || {
-        let output = run(&["cluster", "status", "--json", "--endpoints", &n1.address]);
-        let status: Value = serde_json::from_slice(&output.stdout).ok()?;
-        status["nodes"].as_array()?.iter().all(|node| node["voter"] == true).then_some(())
-    });
+    let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
+    voters(&n1.address, 2);
     let (endpoints, pid_file) = (format!("{},{}", n1.address, n2.address), temp.path().join("n2/pid"));
     let refused = run(&["drill", "--endpoints", &endpoints]);
     assert_eq!(refused.status.code(), Some(2), "nobody drills a cluster by accident");
@@ -34,7 +24,7 @@ fn a_node_that_stands_still_goes_on_when_its_drill_is_told_to_end() {
         assert_ne!(state(n2.process.id()), Some('T'), "{signal:?}");
         for tree in ["drill-lists", "drill-registers"] {
             let gone = run(&["scan", tree, "--endpoints", &endpoints]);
-            let text = crate::common::stderr(&gone);
+            let text = stderr(&gone);
             assert!(gone.status.code() == Some(4) && text.contains("no tree"), "{tree} is still there: {text}");
         }
     }

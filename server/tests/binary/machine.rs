@@ -9,21 +9,9 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::common::{Node, Process, calamus, run, stderr, wait_for};
+use crate::common::{BINARY, Node, Process, calamus, run, serve_command, stderr, wait_for};
 
-const NEW: [&str; 6] = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--dir"];
-
-fn node(mut process: Process) -> Node {
-    let address = process.line("its address", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
-    let mut node = Node { process, address };
-    node.ready();
-    node
-}
-
-fn put(node: &Node, key: &str) {
-    let output = run(&["put", "t", key, "v", "--endpoints", &node.address]);
-    assert_eq!(output.status.code(), Some(0), "{key}: {}", stderr(&output));
-}
+const NEW: [&str; 5] = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"];
 
 fn has(node: &Node, key: &str) {
     let output = run(&["get", "t", key, "--endpoints", &node.address]);
@@ -46,14 +34,14 @@ fn a_node_goes_on_without_its_log_and_after_signals_that_mean_nothing_to_it() {
     for kind in ["full", "closed", "unread"] {
         let dir = temp.path().join(kind);
         let (log, reader) = bad_log(kind);
-        let mut command = calamus(&["serve", "--log", "trace"]);
-        command.args(NEW).arg(&dir);
-        let mut node = node(Process::spawn(command, log, &dir.with_extension("log")));
-        put(&node, "a");
+        let command = serve_command(&dir, &[&NEW[..], &["--log", "trace"]].concat());
+        let mut node =
+            Node::listening(Process::spawn_with_stderr(command, log, &dir.with_extension("log"))).when_ready();
+        node.put("a", "v");
         for signal in [Signal::HUP, Signal::USR2, Signal::XFSZ] {
             node.process.signal(signal);
         }
-        put(&node, "b");
+        node.put("b", "v");
         has(&node, "a");
         assert_eq!(node.process.end(Signal::TERM).code(), Some(0), "{kind}");
         if let Some(mut reader) = reader {
@@ -69,14 +57,12 @@ fn idle_connections_do_not_keep_others_out_where_few_files_may_be_open() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut command = Command::new("sh");
-    let program = calamus(&[]).get_program().to_owned();
-    command.args(["-c", "ulimit -n 256; exec \"$0\" \"$@\""]).arg(program).arg("serve").args(NEW).arg(&dir);
-    let log = dir.with_extension("log");
-    let node = node(Process::spawn(command, File::create(&log).unwrap(), &log));
+    command.args(["-c", "ulimit -n 256; exec \"$0\" \"$@\"", BINARY]).args(serve_command(&dir, &NEW).get_args());
+    let node = Node::listening(Process::spawn(command, &dir.with_extension("log"))).when_ready();
     let mut idle = Vec::new();
     for count in [1, 300] {
         idle.extend((0..count).map(|_| TcpStream::connect(&node.address).unwrap()));
-        put(&node, "k");
+        node.put("k", "v");
         has(&node, "k");
         let status = run(&["cluster", "status", "--endpoints", &node.address]);
         assert_eq!(status.status.code(), Some(0), "{}", stderr(&status));
@@ -92,7 +78,7 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
     let mut node = node_on_a_controlled_disk(&dir, &control);
-    put(&node, "before");
+    node.put("before", "v");
     let before = pid(&dir);
 
     std::fs::write(&control, "fail_syncs\n").unwrap();
@@ -101,7 +87,7 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
         let _ = run(&arguments);
         node.process.read_log().contains("the consensus has stopped").then_some(())
     });
-    wait_for("a try that fails", || node.process.read_log().contains("cannot start again yet").then_some(()));
+    node.process.wait_for_log("cannot start again yet");
     std::fs::write(&control, "").unwrap();
     // At the address that it had, though it was told to take any port.
     let address = node.process.line("a start", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
@@ -109,8 +95,8 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
     node.ready();
     assert_eq!(pid(&dir), before, "to a supervisor nothing has ended");
     has(&node, "before");
-    put(&node, "after");
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(0), "{}", node.process.read_log());
+    node.put("after", "v");
+    node.process.stop(Signal::TERM);
     assert!(run(&["check", dir.to_str().unwrap()]).status.success());
 }
 
@@ -120,7 +106,7 @@ fn a_node_says_what_its_file_system_cannot_promise() {
     let temp = tempfile::tempdir_in("/dev/shm").unwrap();
     let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--reserve-mib", "1"];
     let node = Node::spawn(&temp.path().join("n1"), &flags);
-    wait_for("the warning", || node.process.read_log().contains("is on tmpfs").then_some(()));
+    node.process.wait_for_log("is on tmpfs");
 }
 
 #[test]
@@ -130,7 +116,7 @@ fn a_variable_that_is_set_to_nothing_is_not_set() {
     let mut node =
         Node::spawn_with(&temp.path().join("n1"), &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"], &empty);
     node.ready();
-    put(&node, "k");
+    node.put("k", "v");
 }
 
 #[test]
@@ -139,9 +125,7 @@ fn a_leader_that_can_accept_no_connection_hands_over() {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
     let temp = tempfile::tempdir().unwrap();
     let leader = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let join = |name| {
-        Node::start(&temp.path().join(name), &["--name", name, "--listen", "127.0.0.1:0", "--join", &leader.address])
-    };
+    let join = |name| Node::join(&temp.path().join(name), name, &leader.address);
     let others = ["n2", "n3"].map(join);
     assert!(run(&["cluster", "wait", "--voters", "3", "--endpoints", &leader.address]).status.success());
     prlimit(Pid::from_raw(leader.process.id() as i32), Resource::Nofile, Rlimit { current: Some(8), maximum: Some(8) })
@@ -170,8 +154,7 @@ fn pid(dir: &Path) -> String {
 
 fn node_on_a_controlled_disk(dir: &Path, control: &Path) -> Node {
     std::fs::write(control, "").unwrap();
-    let mut command = calamus(&["drill-node"]);
-    command.args(NEW).arg(dir).env("CALAMUS_DISK", "losing").env("CALAMUS_DISK_CONTROL", control);
-    let log = dir.with_extension("log");
-    node(Process::spawn(command, File::create(&log).unwrap(), &log))
+    let mut command = calamus_harness::serve::command(calamus(&[]), &["drill-node"], dir);
+    command.args(NEW).env("CALAMUS_DISK", "losing").env("CALAMUS_DISK_CONTROL", control);
+    Node::listening(Process::spawn(command, &dir.with_extension("log"))).when_ready()
 }

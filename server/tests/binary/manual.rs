@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::fmt::Write;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
-use crate::common::{Process, calamus, run, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use crate::common::{BINARY, Process, run, wait_for};
 
 fn project() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the server's folder is in the project's")
@@ -114,7 +115,7 @@ impl Place {
         let (bin, folder) = (temp.join("bin"), temp.join("folder"));
         std::fs::create_dir(&bin).unwrap();
         std::fs::create_dir_all(folder.join("tests")).unwrap();
-        symlink(env!("CARGO_BIN_EXE_calamus"), bin.join("calamus")).unwrap();
+        symlink(BINARY, bin.join("calamus")).unwrap();
         symlink(project().join("tests/data"), folder.join("tests/data")).unwrap();
         let dir = folder.join("calamus-dev");
         let arguments =
@@ -131,12 +132,7 @@ impl Place {
     /// What a reader gets to see who types this into bash.
     fn type_in(&self, typed: &str) -> Output {
         // With the environment that `calamus` gets in all tests.
-        let clean = calamus(&[]);
-        let removed = clean.get_envs().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
-        let mut bash = Command::new("bash");
-        removed.for_each(|name| {
-            bash.env_remove(name);
-        });
+        let mut bash = calamus_harness::process::clean_command("bash");
         bash.args(["-o", "pipefail", "-c", &format!("exec 2>&1\n{typed}")])
             .current_dir(&self.folder)
             .env("PATH", &self.path)
@@ -220,7 +216,7 @@ fn the_main_job_of_the_readme_goes_as_typed() {
         }
         if let Some(dir) = typed.strip_prefix("calamus serve --dir ") {
             let dir = place.folder.join(dir);
-            let mut node = Process::start(&["serve", "--dir", dir.to_str().unwrap()], &temp.path().join("serve.log"));
+            let mut node = Process::serve(&dir, &[], &temp.path().join("serve.log"));
             node.line("readiness", |line| line.contains(" is ready").then_some(()));
             served = Some(node);
         } else {

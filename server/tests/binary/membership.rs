@@ -1,6 +1,5 @@
 //! Growing and shrinking a cluster from the command line, with real processes.
 
-use crate::common::{Node, Process, content, run, stderr, wait_for};
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
@@ -12,6 +11,8 @@ use serde_json::Value;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 use tonic_reflection::pb::v1alpha;
+
+use crate::common::{Node, Process, content, free_address, run, stderr, text, wait_for};
 
 /// Runs `calamus cluster ... --json` against this node; its exit code and its answer.
 fn cluster(node: &Node, arguments: &[&str]) -> (Option<i32>, Value) {
@@ -35,14 +36,8 @@ fn called(node: &Node, name: &str) -> Vec<Value> {
 }
 
 fn spawn_joiner(temp: &tempfile::TempDir, name: &str, host: &str, role: &[&str]) -> Node {
-    let join = ["--name", name, "--listen", "127.0.0.1:0", "--join", host];
+    let join = ["--name", name, "--listen", &free_address(), "--join", host];
     Node::spawn(&temp.path().join(name), &[&join, role].concat())
-}
-
-fn joiner(temp: &tempfile::TempDir, name: &str, host: &str, role: &[&str]) -> Node {
-    let mut node = spawn_joiner(temp, name, host, role);
-    node.ready();
-    node
 }
 
 #[test]
@@ -78,7 +73,7 @@ fn nodes_join_at_once_are_promoted_observe_and_are_replaced() {
     assert!(answer["message"].as_str().unwrap().contains("--old-may-be-alive"), "{answer}");
     done(&n1, &["replace", "n2", &n4.address, "--old-may-be-alive"]);
     done(&n1, &["wait", "--gone", "n2", "--voter", "n4", "--voters", "2"]);
-    wait_for("n2 is told", || n2.process.read_log().contains("was removed or replaced").then_some(()));
+    n2.process.wait_for_log("was removed or replaced");
     let (code, answer) = cluster(&n1, &["promote", "n2"]);
     assert!(code == Some(1) && answer["message"].as_str().unwrap().contains("no member is called"), "{answer}");
     drop(n3);
@@ -90,7 +85,7 @@ fn nodes_join_at_once_are_promoted_observe_and_are_replaced() {
 fn a_node_that_was_removed_is_wiped_and_joins_again() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let mut n2 = joiner(&temp, "n2", &n1.address, &[]);
+    let mut n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
     done(&n1, &["wait", "--voter", "n2"]);
     let old = called(&n1, "n2")[0]["raft_id"].clone();
     n2.process.signal(Signal::STOP);
@@ -110,7 +105,7 @@ fn a_node_that_was_removed_is_wiped_and_joins_again() {
 
     let directory = temp.path().join("n2");
     let log = temp.path().join("again.log");
-    let mut again = Process::start(&["serve", "--dir", directory.to_str().unwrap()], &log);
+    let mut again = Process::serve(&directory, &[], &log);
     told(&again);
     let status = run(&["cluster", "status", "--json", "--endpoints", &n2.address]);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -119,7 +114,7 @@ fn a_node_that_was_removed_is_wiped_and_joins_again() {
     assert!(again.end(Signal::TERM).success());
 
     std::fs::remove_dir_all(&directory).unwrap();
-    let _n2 = joiner(&temp, "n2", &n1.address, &[]);
+    let _n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
     done(&n1, &["wait", "--voter", "n2", "--voters", "2"]);
     let nodes = called(&n1, "n2");
     assert!(nodes.len() == 1 && nodes[0]["raft_id"] != old, "{nodes:?}");
@@ -135,22 +130,21 @@ fn a_recovery_of_what_is_no_stopped_node_of_one_cluster_is_refused() {
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {output:?}");
         stderr(&output)
     };
-    let text = |path: &std::path::Path| path.to_str().unwrap().to_owned();
     let mut n1 = Node::bootstrap(&one, "n1");
-    let said = refused(&["--dir", &text(&one)]);
+    let said = refused(&["--dir", text(&one)]);
     assert!(said.contains("in use by another process") && said.contains("stop the node"), "{said}");
     assert!(n1.process.end(Signal::TERM).success());
     let mut other = Node::bootstrap(&two, "n2");
     assert!(other.process.end(Signal::TERM).success());
 
     let before = (content(&one), content(&two));
-    let said = refused(&["--dir", &text(&one), "--dir", &text(&two)]);
+    let said = refused(&["--dir", text(&one), "--dir", text(&two)]);
     assert!(said.contains("two clusters"), "{said}");
-    assert!(refused(&["--dir", &text(&nowhere)]).contains("nowhere") && !nowhere.exists());
+    assert!(refused(&["--dir", text(&nowhere)]).contains("nowhere") && !nowhere.exists());
     let wrong = "0".repeat(32);
-    let said = refused(&["--dir", &text(&one), "--i-accept-loss", &wrong]);
+    let said = refused(&["--dir", text(&one), "--i-accept-loss", &wrong]);
     assert!(said.contains("nothing was done") && said.contains(&wrong), "{said}");
-    let guided = run(&["cluster", "recover", "--dir", &text(&one)]);
+    let guided = run(&["cluster", "recover", "--dir", text(&one)]);
     let told = String::from_utf8_lossy(&guided.stdout).into_owned();
     assert_eq!(guided.status.code(), Some(4), "{told}");
     for part in ["What may be missing", "--i-accept-loss", "Nothing was changed", "n1"] {

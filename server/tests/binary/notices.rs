@@ -4,29 +4,24 @@ use rustix::process::Signal;
 
 use crate::common::{Node, Process, run, stderr, wait_for};
 
-fn says(process: &Process, words: &str) {
-    wait_for(words, || process.read_log().contains(words).then_some(()));
-}
-
 #[test]
 fn commands_that_wait_say_for_what() {
     let temp = tempfile::tempdir().unwrap();
     let first = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let mut second =
-        Node::start(&temp.path().join("n2"), &["--name", "n2", "--listen", "127.0.0.1:0", "--join", &first.address]);
+    let mut second = Node::join(&temp.path().join("n2"), "n2", &first.address);
     let start = |line: &[&str]| {
         Process::start(&[line, &["--endpoints", &first.address]].concat(), &temp.path().join(line.concat()))
     };
     assert!(start(&["cluster", "wait", "--voters", "2"]).wait().success());
     assert!(start(&["put", "t", "k", "v"]).wait().success());
-    says(&start(&["get", "t", "k", "--local", "--at-least-txn", "999"]), "txn 999 is not there yet");
+    start(&["get", "t", "k", "--local", "--at-least-txn", "999"]).wait_for_log("txn 999 is not there yet");
     let mut watch = start(&["watch", "t", "--from-oldest"]);
     watch.line("a change", |_| Some(()));
     second.process.end(Signal::KILL);
-    says(&watch, "there is no quorum");
-    says(&start(&["cluster", "wait"]), "calamus: waiting: ");
+    watch.wait_for_log("there is no quorum");
+    start(&["cluster", "wait"]).wait_for_log("calamus: waiting: ");
     first.process.signal(Signal::STOP);
-    says(&start(&["cluster", "status"]), "waiting: no node has answered yet");
+    start(&["cluster", "status"]).wait_for_log("waiting: no node has answered yet");
 }
 
 #[test]

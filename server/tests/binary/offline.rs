@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use crate::common::{content, run, stderr};
 use calamus_engine::Database;
 use serde_json::Value;
+
+use crate::common::{content, run, stderr, stdout, text};
 
 /// A database of two trees, with long values, closed.
 fn make(dir: &Path) -> Database {
@@ -26,14 +27,6 @@ fn make(dir: &Path) -> Database {
         }
     }
     database
-}
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("temporary paths are UTF-8")
-}
-
-fn stdout(output: &std::process::Output) -> String {
-    String::from_utf8(output.stdout.clone()).expect("UTF-8")
 }
 
 /// Runs a command that must leave the directory as it is, and end with this exit code.

@@ -1,51 +1,30 @@
 //! What a joining node is filled from, as its operator says.
 
-use std::path::{Path, PathBuf};
-
-use crate::common::{Node, Process, run, stderr, wait_for};
-use crate::s3::{BUCKET, S3Server};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use crate::common::{BackupBed, Node, members, run, run_ok, stderr, text, wait_for};
+use crate::s3::S3Server;
 
 /// Little journal, so that a node that joins has to be filled.
 const FLAGS: [&str; 6] = ["--checkpoint-mib", "1", "--retention-mib", "0", "--reserve-mib", "8"];
 
-fn text(path: &Path) -> &str {
-    path.to_str().expect("temporary paths are UTF-8")
-}
-
-/// Runs a command that must succeed.
-fn good(arguments: &[&str]) -> String {
-    let output = run(arguments);
-    let told = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(output.status.code(), Some(0), "{arguments:?}: {told}{}", stderr(&output));
-    told
-}
-
 /// A cluster of one, with backups in a target that is called `near`, and with commits behind them.
 struct Bed {
-    temp: tempfile::TempDir,
-    config: PathBuf,
-    environment: Vec<(&'static str, String)>,
+    home: BackupBed,
     first: Option<Node>,
 }
 
 impl Bed {
-    fn new(place: impl FnOnce(&Path) -> String, environment: Vec<(&'static str, String)>) -> Bed {
-        let temp = tempfile::tempdir().unwrap();
-        let config = temp.path().join("node.toml");
-        let place = place(temp.path());
-        std::fs::write(&config, format!("[backup.targets.near]\nurl = \"{place}\"\n")).unwrap();
-        let mut bed = Bed { temp, config, environment, first: None };
-        let mut first = bed.start("n1", &["--bootstrap"]);
-        first.ready();
-        bed.first = Some(first);
+    fn new(home: BackupBed) -> Bed {
+        let mut bed = Bed { home, first: None };
+        bed.first = Some(bed.start("n1", &["--bootstrap"]).when_ready());
         for number in 0..40 {
             bed.put(number);
         }
-        good(&["backup", "full", "--target", "near", "--node", bed.address()]);
+        run_ok(&["backup", "full", "--target", "near", "--node", bed.address()]);
         bed.put(40);
-        good(&["backup", "incremental", "--target", "near", "--node", bed.address()]);
+        run_ok(&["backup", "incremental", "--target", "near", "--node", bed.address()]);
         bed.put(41);
         wait_for("the journal is purged, so that a new node needs pages", || {
             bed.status("n1")?["purged"]["index"].as_u64()
@@ -54,11 +33,7 @@ impl Bed {
     }
 
     fn in_a_directory() -> Bed {
-        Bed::new(|temp| format!("file://{}", text(&temp.join("backups"))), Vec::new())
-    }
-
-    fn dir(&self, name: &str) -> PathBuf {
-        self.temp.path().join(name)
+        Bed::new(BackupBed::new(""))
     }
 
     fn address(&self) -> &str {
@@ -67,26 +42,17 @@ impl Bed {
 
     fn put(&self, number: u32) {
         let value = format!("{number:08}").repeat(15_000);
-        good(&["put", "t", &format!("key{number}"), &value, "--endpoints", self.address()]);
+        run_ok(&["put", "t", &format!("key{number}"), &value, "--endpoints", self.address()]);
     }
 
     /// A node that listens; it may not be ready yet.
     fn start(&self, name: &str, more: &[&str]) -> Node {
-        let (dir, log) = (self.dir(name), self.dir(&format!("{name}.log")));
-        let begin =
-            ["serve", "--dir", text(&dir), "--name", name, "--listen", "127.0.0.1:0", "--config", text(&self.config)];
-        let arguments = [&begin[..], &FLAGS, more].concat();
-        let mut process = Process::start_with(&arguments, &log, &self.environment);
-        let address = process.line("its address", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
-        Node { process, address }
+        self.home.spawn(name, &[&FLAGS, more].concat())
     }
 
     /// What the cluster says of a node.
     fn status(&self, name: &str) -> Option<Value> {
-        let output = run(&["cluster", "status", "--json", "--endpoints", self.address()]);
-        let all: Value = serde_json::from_slice(&output.stdout).ok()?;
-        let nodes = all["nodes"].as_array()?;
-        nodes.iter().find(|node| node["name"] == name && node["unreachable"] == false).cloned()
+        members(self.address())?.into_iter().find(|node| node["name"] == name && node["unreachable"] == false)
     }
 
     /// Waits until a node votes, and has applied what the first one has. Returns what it says.
@@ -106,8 +72,8 @@ fn is_filled_from_backups(bed: &Bed, wish: &str) {
     let found = bed.is_member("n2");
     assert_eq!(found["seedings_begun"], 0, "pages came from a node: {found}");
     assert!(found["seedings_resumed"].as_u64() > Some(0) && found["generation"].as_u64() > Some(1), "{found}");
-    assert!(!bed.dir("n2/seed-from").exists(), "the wish was fulfilled");
-    let scan = |address: &str| good(&["scan", "t", "--endpoints", address]);
+    assert!(!bed.home.dir("n2/seed-from").exists(), "the wish was fulfilled");
+    let scan = |address: &str| run_ok(&["scan", "t", "--endpoints", address]);
     assert_eq!(scan(&node.address), scan(bed.address()));
 }
 
@@ -119,7 +85,7 @@ fn a_node_is_filled_from_a_backup_target_of_its_configuration() {
 #[test]
 fn a_node_is_filled_from_a_place_with_backups() {
     let bed = Bed::in_a_directory();
-    let place = format!("backup:{}", text(&bed.dir("backups")));
+    let place = format!("backup:{}", text(&bed.home.dir("backups")));
     is_filled_from_backups(&bed, &place);
 }
 
@@ -127,7 +93,7 @@ fn a_node_is_filled_from_a_place_with_backups() {
 #[test]
 fn a_node_is_filled_from_a_bucket() {
     let server = S3Server::start(11);
-    let bed = Bed::new(|_| format!("s3://{BUCKET}/calamus"), server.environment());
+    let bed = Bed::new(BackupBed::in_bucket(&server, "calamus"));
     server.go_wrong(10);
     is_filled_from_backups(&bed, "backup:near");
 }
@@ -136,7 +102,7 @@ fn a_node_is_filled_from_a_bucket() {
 #[test]
 fn backups_that_are_not_there_are_passed_over() {
     let bed = Bed::in_a_directory();
-    std::fs::remove_dir_all(bed.dir("backups")).expect("it was made");
+    std::fs::remove_dir_all(bed.home.dir("backups")).expect("it was made");
     let mut node = bed.start("n2", &["--join", bed.address(), "--seed-from", "backup:near"]);
     node.ready();
     let found = bed.is_member("n2");
@@ -146,7 +112,7 @@ fn backups_that_are_not_there_are_passed_over() {
 #[test]
 fn what_cannot_be_meant_is_refused_and_changes_nothing() {
     let bed = Bed::in_a_directory();
-    let dir = bed.dir("n9");
+    let dir = bed.home.dir("n9");
     for (wish, why) in [("follower", "`leader`"), ("node:a b", "node name"), ("backup:gs://x/y", "`gs`")] {
         let output = run(&["serve", "--dir", text(&dir), "--join", bed.address(), "--seed-from", wish]);
         assert!(!output.status.success() && stderr(&output).contains(why), "{wish}: {}", stderr(&output));
@@ -155,7 +121,7 @@ fn what_cannot_be_meant_is_refused_and_changes_nothing() {
     let mut node = bed.start("n2", &["--join", bed.address()]);
     node.ready();
     bed.is_member("n2");
-    let wished = bed.dir("n2/seed-from");
+    let wished = bed.home.dir("n2/seed-from");
     let add = |wish: &str| run(&["cluster", "add", &node.address, "--seed-from", wish, "--endpoints", bed.address()]);
     for (wish, why) in [("backup:far", "near"), ("backup:/etc", "serve --seed-from")] {
         let output = add(wish);
@@ -170,7 +136,7 @@ fn what_cannot_be_meant_is_refused_and_changes_nothing() {
     }
     assert!(add("any").status.success() && !wished.exists());
     // One of another time, which the configuration does not know any more, keeps nobody from starting.
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(0));
+    node.process.stop(Signal::TERM);
     std::fs::write(&wished, "backup:gone\n").expect("it may be written");
     bed.start("n2", &[]).ready();
 }
@@ -184,8 +150,8 @@ fn a_node_that_is_being_filled_leads_its_clients_to_the_others() {
     let node = bed.start("n2", &["--join", bed.address()]);
     wait_for("it names the other node while it is filled", || {
         let all: Value =
-            serde_json::from_str(&good(&["cluster", "status", "--json", "--endpoints", &node.address])).ok()?;
+            serde_json::from_str(&run_ok(&["cluster", "status", "--json", "--endpoints", &node.address])).ok()?;
         (all["nodes"][0]["name"] == "n1" && all["nodes"][1]["seeding"].is_object()).then_some(())
     });
-    assert!(good(&["get", "t", "key1", "--endpoints", &node.address]).starts_with("00000001"));
+    assert!(run_ok(&["get", "t", "key1", "--endpoints", &node.address]).starts_with("00000001"));
 }

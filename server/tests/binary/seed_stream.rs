@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Node, run, stderr};
 use bytes::Bytes;
 use calamus_engine::page::PAGE_BYTES;
 use calamus_engine::{CHAIN_START, Frame, FrameHeader, FrameKind};
@@ -14,14 +13,11 @@ use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
+use crate::common::{LIMIT, Node};
+
 async fn client(node: &Node) -> BackupClient<Channel> {
     let client = BackupClient::connect(format!("http://{}", node.address)).await.expect("the node takes connections");
     client.max_decoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-fn put(node: &Node, key: &str, value: &str) {
-    let output = run(&["put", "t", key, value, "--endpoints", &node.address]);
-    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
 }
 
 /// A frame as it came, checked.
@@ -72,7 +68,7 @@ async fn pages_are_those_of_the_data_file_and_frames_those_of_the_journal() {
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
     for number in 0..30 {
-        put(&node, &format!("k{number}"), &"v".repeat(5_000));
+        node.put(&format!("k{number}"), &"v".repeat(5_000));
     }
     let request = BackupStreamRequest { from_index: Some(0), ..BackupStreamRequest::default() };
     let stream = client(&node).await.stream(request).await.unwrap().into_inner();
@@ -82,7 +78,7 @@ async fn pages_are_those_of_the_data_file_and_frames_those_of_the_journal() {
     assert_eq!(end.last.map(|at| at.index), Some(last.log_id().index.0));
     assert_eq!(end.chain, format!("{:016x}", last.chain()));
     // An end in order makes a checkpoint: the data file has all of it then, and what follows changes no page.
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(0));
+    node.process.stop(Signal::TERM);
     let mut node = Node::start(&dir, &[]);
     let stream = client(&node).await.stream(BackupStreamRequest::default()).await.unwrap().into_inner();
     let got = all(stream, |message| message.chunk).await;
@@ -105,8 +101,8 @@ async fn frames_to_come_are_followed_and_what_makes_no_sense_is_refused() {
     let mut client = client(&node).await;
     let follow = BackupStreamRequest { from_index: Some(0), follow: true, bytes_per_second: 0 };
     let mut stream = client.stream(follow).await.unwrap().into_inner();
-    put(&node, "a", "a value that can be found");
-    let limit = tokio::time::Instant::now() + crate::common::LIMIT;
+    node.put("a", "a value that can be found");
+    let limit = tokio::time::Instant::now() + LIMIT;
     let mut found = false;
     while !found {
         let message = tokio::time::timeout_at(limit, stream.message()).await.expect("it comes in time");

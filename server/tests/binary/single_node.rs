@@ -1,9 +1,6 @@
 //! One node as a real process: put, get, scan, limits, health, reflection, and starting again after an end in order and
 //! after kill -9.
 
-use std::path::Path;
-
-use crate::common::{Node, calamus, run, stderr, wait_for};
 use bytes::Bytes;
 use calamus_proto::v1::error_detail::OutcomeClass;
 use calamus_proto::v1::kv_client::KvClient;
@@ -17,6 +14,8 @@ use prost::Message;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+
+use crate::common::{Node, calamus, run, run_ok, stderr, text, wait_for};
 
 type Kv = KvClient<Channel>;
 
@@ -61,11 +60,6 @@ fn detail(status: &Status) -> ErrorDetail {
     ErrorDetail::decode(value.to_bytes().expect("base64")).expect("a detail")
 }
 
-fn check_clean(dir: &Path) {
-    let output = run(&["check", dir.to_str().expect("temporary paths are UTF-8")]);
-    assert_eq!(output.status.code(), Some(0), "{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
-}
-
 #[tokio::test]
 async fn what_was_put_is_there_after_an_end_in_order_and_after_a_kill() {
     let temp = tempfile::tempdir().unwrap();
@@ -76,9 +70,9 @@ async fn what_was_put_is_there_after_an_end_in_order_and_after_a_kill() {
     assert_eq!(first.txn_id, 1);
     assert_eq!(get(&mut client, "t", b"a").await.unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(get(&mut client, "t", b"c").await.unwrap(), None);
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(0), "{}", node.process.read_log());
+    node.process.stop(Signal::TERM);
     assert!(!dir.join("pid").exists(), "an end in order removes the process id");
-    check_clean(&dir);
+    run_ok(&["check", text(&dir)]);
 
     let mut node = Node::start(&dir, &[]);
     let mut client = kv(&node).await;
@@ -92,8 +86,8 @@ async fn what_was_put_is_there_after_an_end_in_order_and_after_a_kill() {
     let mut client = kv(&node).await;
     let found = scan(&mut client, ScanRequest { tree: "t".to_owned(), ..ScanRequest::default() }).await.unwrap();
     assert_eq!(keys(&found).len(), 52, "every acknowledged put is there");
-    assert_eq!(node.process.end(Signal::USR1).code(), Some(0));
-    check_clean(&dir);
+    node.process.stop(Signal::USR1);
+    run_ok(&["check", text(&dir)]);
 }
 
 #[test]
@@ -272,7 +266,7 @@ async fn a_node_moves_to_another_address_and_the_cluster_knows() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(0));
+    node.process.stop(Signal::TERM);
     let moved = Node::start(&dir, &["--listen", "127.0.0.1:0"]);
     let status = wait_for("the new address in the membership", || {
         let output = run(&["cluster", "status", "--json", "--endpoints", &moved.address]);
@@ -290,7 +284,7 @@ async fn a_page_of_a_stopped_node_is_shown_and_one_that_rotted_gives_exit_code_4
     let mut node = Node::bootstrap(&dir, "n1");
     let page = |number: &str| run(&["page", dir.to_str().expect("temporary paths are UTF-8"), number, "--json"]);
     assert_eq!(page("0").status.code(), Some(1), "a running node has the directory");
-    assert_eq!(node.process.end(Signal::TERM).code(), Some(0));
+    node.process.stop(Signal::TERM);
 
     let output = page("0");
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));

@@ -6,41 +6,10 @@ mod disks;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::common::{Node, Process, run, stderr, wait_for};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-const DONE: Option<i32> = Some(0);
-const FAILED: Option<i32> = Some(1);
-
-fn text(path: &Path) -> &str {
-    path.to_str().expect("temporary paths are UTF-8")
-}
-
-fn join(dir: &Path, name: &str, host: &str) -> Node {
-    Node::start(dir, &["--name", name, "--listen", "127.0.0.1:0", "--join", host])
-}
-
-/// What the node at `address` says of all nodes; `None` if it does not answer.
-fn members(address: &str) -> Option<Vec<Value>> {
-    let output = run(&["cluster", "status", "--json", "--endpoints", address]);
-    let status: Value = serde_json::from_slice(&output.stdout).ok()?;
-    Some(status["nodes"].as_array()?.clone())
-}
-
-/// Waits until the node at `address` knows so many voters, all of which answer.
-fn voters(address: &str, count: usize) -> Vec<Value> {
-    wait_for("every node is a voter that answers", || {
-        let nodes = members(address)?;
-        let good = nodes.iter().filter(|node| node["voter"] == true && node["unreachable"] == false).count();
-        (good == count && nodes.len() == count).then_some(nodes)
-    })
-}
-
-fn put(address: &str, key: &str) {
-    let output = run(&["put", "t", key, "v", "--endpoints", address]);
-    assert_eq!(output.status.code(), DONE, "{}", stderr(&output));
-}
+use crate::common::{DONE, FAILED, Node, Process, content, free_address, members, run, stderr, voters, wait_for};
 
 /// As if the first start had been cut off before its last step.
 fn put_first_start_back(dir: &Path, node: &Node, name: &str, how: &Value) {
@@ -50,8 +19,7 @@ fn put_first_start_back(dir: &Path, node: &Node, name: &str, how: &Value) {
 
 /// Starts a node that must end by itself with exit code 1; what it logged.
 fn refused(dir: &Path, more: &[&str]) -> String {
-    let arguments = [&["serve", "--dir", text(dir)], more].concat();
-    let mut process = Process::start(&arguments, &dir.with_extension("refused.log"));
+    let mut process = Process::serve(dir, more, &dir.with_extension("refused.log"));
     let status = process.wait();
     let log = process.read_log();
     assert_eq!(status.code(), FAILED, "{log}");
@@ -77,15 +45,15 @@ fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
     let temp = tempfile::tempdir().unwrap();
     let [one, two] = ["n1", "n2"].map(|name| temp.path().join(name));
     let mut node = Node::bootstrap(&one, "n1");
-    put(&node.address, "before");
-    assert_eq!(node.process.end(Signal::TERM).code(), DONE);
+    node.put("before", "v");
+    node.process.stop(Signal::TERM);
     // Its old port is taken by another, so that it gets a new one.
     let taken = std::net::TcpListener::bind(&node.address).expect("the port of a node that has ended is free");
     let node = Node::start(&one, &["--listen", "127.0.0.1:0"]);
-    let other = join(&two, "n2", &node.address);
+    let other = Node::join(&two, "n2", &node.address);
     let nodes = voters(&other.address, 2);
     assert!(nodes.iter().any(|found| found["address"] == node.address.as_str()), "{nodes:?}");
-    put(&other.address, "after");
+    other.put("after", "v");
     drop(taken);
 }
 
@@ -94,14 +62,14 @@ fn a_bootstrap_cut_off_after_the_cluster_was_made_goes_on() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
-    put(&node.address, "k");
-    assert_eq!(node.process.end(Signal::TERM).code(), DONE);
+    node.put("k", "v");
+    node.process.stop(Signal::TERM);
     put_first_start_back(&dir, &node, "n1", &json!("bootstrap"));
     let mut again = Node::start(&dir, &[]);
     let got = run(&["get", "t", "k", "--endpoints", &again.address]);
     assert_eq!((got.status.code(), got.stdout.as_slice()), (DONE, &b"v"[..]), "it is the same cluster");
     assert!(!dir.join("first-start").exists());
-    assert_eq!(again.process.end(Signal::TERM).code(), DONE);
+    again.process.stop(Signal::TERM);
 }
 
 #[test]
@@ -109,16 +77,16 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let n1 = Node::bootstrap(&dirs[0], "n1");
-    let mut nodes = vec![join(&dirs[1], "n2", &n1.address), join(&dirs[2], "n3", &n1.address)];
+    let mut nodes = vec![Node::join(&dirs[1], "n2", &n1.address), Node::join(&dirs[2], "n3", &n1.address)];
     nodes.insert(0, n1);
     let known = voters(&nodes[0].address, 3);
     let moving = known.iter().position(|node| node["role"] == "follower").expect("two nodes follow");
     let (name, staying) = (known[moving]["name"].clone(), (moving + 1) % 3);
-    assert_eq!(nodes[moving].process.end(Signal::TERM).code(), DONE);
-    put(&nodes[staying].address, "while it is away");
+    nodes[moving].process.stop(Signal::TERM);
+    nodes[staying].put("while it is away", "v");
     let old = nodes[moving].address.clone();
     // Node::start waits until it is ready.
-    nodes[moving] = Node::start(&dirs[moving], &["--listen", "127.0.0.1:0"]);
+    nodes[moving] = Node::start(&dirs[moving], &["--listen", &free_address()]);
     assert_ne!(nodes[moving].address, old);
     let after = voters(&nodes[staying].address, 3);
     let moved = after.iter().find(|node| node["name"] == name).expect("it is still a member");
@@ -126,7 +94,7 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
 
     // It moves again while nobody is there to be told, and is killed before anybody comes.
     for node in &mut nodes {
-        assert_eq!(node.process.end(Signal::USR1).code(), DONE, "{}", node.process.read_log());
+        node.process.stop(Signal::USR1);
     }
     let mut alone = Node::spawn(&dirs[moving], &["--listen", "127.0.0.1:0"]);
     assert_ne!(alone.address, nodes[moving].address);
@@ -142,16 +110,16 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
 fn three(dirs: &[PathBuf; 3]) -> Vec<Node> {
     let n1 = Node::start(
         &dirs[0],
-        &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--election-timeout-ms", "200"],
+        &["--name", "n1", "--listen", &free_address(), "--bootstrap", "--election-timeout-ms", "200"],
     );
-    let others = [join(&dirs[1], "n2", &n1.address), join(&dirs[2], "n3", &n1.address)];
+    let others = [Node::join(&dirs[1], "n2", &n1.address), Node::join(&dirs[2], "n3", &n1.address)];
     voters(&n1.address, 3);
     std::iter::once(n1).chain(others).collect()
 }
 
 fn end_all(nodes: &mut [Node]) {
     for node in nodes {
-        assert_eq!(node.process.end(Signal::USR1).code(), DONE, "{}", node.process.read_log());
+        node.process.stop(Signal::USR1);
     }
 }
 
@@ -166,13 +134,13 @@ fn nodes_that_all_have_new_addresses_find_each_other_and_nobody_else() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let mut nodes = three(&dirs);
-    put(&nodes[0].address, "before");
+    nodes[0].put("before", "v");
     end_all(&mut nodes);
     let old = nodes[0].address.clone();
     let stranger = Node::start(&temp.path().join("x"), &["--name", "n1", "--listen", &old, "--bootstrap"]);
 
     let start = |dir: &Path, more: &[&str]| {
-        Node::spawn(dir, &[&["--listen", "127.0.0.1:0", "--election-timeout-ms", "200"], more].concat())
+        Node::spawn(dir, &[&["--listen", &free_address(), "--election-timeout-ms", "200"], more].concat())
     };
     // The first is told nothing: the others find it, and it hears of them.
     let first = start(&dirs[0], &[]);
@@ -198,7 +166,7 @@ fn nodes_that_all_have_new_addresses_find_each_other_and_nobody_else() {
     nodes = dirs.iter().zip(places).map(|(dir, at)| Node::spawn(dir, &["--listen", at])).collect();
     nodes.iter_mut().for_each(Node::ready);
     is_known(&nodes);
-    put(&nodes[0].address, "after");
+    nodes[0].put("after", "v");
 }
 
 /// Nothing in it can be read that says what the node has promised.
@@ -207,7 +175,7 @@ fn a_member_with_a_damaged_directory_is_filled_again_and_a_node_alone_changes_no
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let mut nodes = three(&dirs);
-    put(&nodes[0].address, "k");
+    nodes[0].put("k", "v");
     let follower = 1 + nodes[1..]
         .iter()
         .position(|node| {
@@ -218,7 +186,7 @@ fn a_member_with_a_damaged_directory_is_filled_again_and_a_node_alone_changes_no
     let before = members(&nodes[0].address).expect("it runs")[follower]["raft_id"].clone();
     wait_for("the file `cluster` is there", || dirs[follower].join("cluster").exists().then_some(()));
     let damage = |dir: &Path| fs::write(dir.join("node.meta"), vec![7; 32 << 10]).unwrap();
-    assert_eq!(nodes[follower].process.end(Signal::TERM).code(), DONE);
+    nodes[follower].process.stop(Signal::TERM);
     fs::remove_dir_all(dirs[follower].join("g1")).unwrap();
     // As it is started every day, with what is left over from its first start.
     nodes[follower] = Node::start(&dirs[follower], &["--join", &nodes[0].address]);
@@ -233,10 +201,10 @@ fn a_member_with_a_damaged_directory_is_filled_again_and_a_node_alone_changes_no
     let last = Node::spawn(&dirs[0], &[]);
     for dir in &dirs[1..] {
         damage(dir);
-        let before = crate::common::content(dir);
+        let before = content(dir);
         let log = refused(dir, &["--join-wait-s", "0"]);
         assert!(log.contains("nothing was changed") && log.contains("quorum"), "{log}");
-        assert!(crate::common::content(dir) == before, "{} was changed", dir.display());
+        assert!(content(dir) == before, "{} was changed", dir.display());
     }
     drop(last);
 }
@@ -246,13 +214,13 @@ fn a_copied_directory_does_not_run_as_its_original() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, other, copy, renamed] = ["n1", "n2", "copy", "renamed"].map(|name| temp.path().join(name));
     let n1 = Node::bootstrap(&dir, "n1");
-    let mut n2 = join(&other, "n2", &n1.address);
+    let mut n2 = Node::join(&other, "n2", &n1.address);
     let before = voters(&n1.address, 2);
     copy_dir(&other, &copy);
     let log = refused(&copy, &["--listen", "127.0.0.1:0"]);
     assert!(log.contains("copied or restored") && log.contains("--join"), "{log}");
     // Who says that it was moved is believed, unless its original answers.
-    let log = refused(&copy, &["--listen", "127.0.0.1:0", "--directory-was-moved"]);
+    let log = refused(&copy, &["--listen", &free_address(), "--directory-was-moved"]);
     assert!(log.contains(&n2.address) && log.contains("same raft id"), "{log}");
     let after = voters(&n1.address, 2);
     for node in 0..2 {
@@ -262,20 +230,17 @@ fn a_copied_directory_does_not_run_as_its_original() {
     }
 
     // A rename is no copy.
-    assert_eq!(n2.process.end(Signal::TERM).code(), DONE);
+    n2.process.stop(Signal::TERM);
     fs::rename(&other, &renamed).unwrap();
     let mut n2 = Node::start(&renamed, &[]);
-    assert_eq!(n2.process.end(Signal::TERM).code(), DONE);
+    n2.process.stop(Signal::TERM);
     // To another disk on purpose.
     let elsewhere = temp.path().join("elsewhere");
     copy_dir(&renamed, &elsewhere);
     fs::remove_dir_all(&renamed).unwrap();
     refused(&elsewhere, &[]);
     let moved = [("CALAMUS_DIRECTORY_WAS_MOVED", "true".to_owned())];
-    let log = elsewhere.with_extension("log");
-    let mut n2 = Process::start_with(&["serve", "--dir", text(&elsewhere)], &log, &moved);
-    n2.line("readiness", |line| line.contains(" is ready").then_some(()));
-    assert_eq!(n2.end(Signal::TERM).code(), DONE);
+    Node::spawn_with(&elsewhere, &[], &moved).when_ready().process.stop(Signal::TERM);
     // Said once.
     Node::start(&elsewhere, &[]);
 }
@@ -285,10 +250,11 @@ fn a_half_joined_directory_is_refused_by_the_cluster_that_took_its_host_over() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, half, early] = ["host", "half", "early"].map(|name| temp.path().join(name));
     let mut host = Node::bootstrap(&dir, "host");
-    let nodes = [(&half, "half"), (&early, "early")].map(|(dir, name)| (dir, name, join(dir, name, &host.address)));
+    let nodes =
+        [(&half, "half"), (&early, "early")].map(|(dir, name)| (dir, name, Node::join(dir, name, &host.address)));
     voters(&host.address, 3);
     for (dir, name, mut node) in nodes {
-        assert_eq!(node.process.end(Signal::TERM).code(), DONE, "{}", node.process.read_log());
+        node.process.stop(Signal::TERM);
         put_first_start_back(dir, &node, name, &json!({ "join": host.address }));
     }
     host.process.end(Signal::KILL);

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{Node, Process, run, stderr, wait_for};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::v1::watch_request::Start;
@@ -15,9 +14,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tonic::{Code, Streaming};
 
+use crate::common::{LIMIT, Node, Process, run, run_ok, stderr, wait_for};
+
 fn put(node: &Node, tree: &str, key: &str, value: &str) {
-    let output = run(&["put", tree, key, value, "--endpoints", &node.address]);
-    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+    run_ok(&["put", tree, key, value, "--endpoints", &node.address]);
 }
 
 /// What `calamus watch` prints as JSON.
@@ -39,7 +39,7 @@ async fn open(node: &Node, request: WatchRequest) -> Result<Streaming<WatchRespo
 }
 
 async fn next(stream: &mut Streaming<WatchResponse>) -> Event {
-    let message = tokio::time::timeout(crate::common::LIMIT, stream.message()).await.expect("it comes in time");
+    let message = tokio::time::timeout(LIMIT, stream.message()).await.expect("it comes in time");
     message.expect("no error").expect("no end").event.expect("something")
 }
 
@@ -161,7 +161,7 @@ async fn a_watcher_that_takes_nothing_holds_nothing_and_is_told_so() {
     let mut stream = open(&node, oldest.clone()).await.unwrap();
     let Event::Begin(_) = next(&mut stream).await else { panic!("the first word is the position") };
     let file = write_large_values(temp.path());
-    let limit = std::time::Instant::now() + crate::common::LIMIT;
+    let limit = std::time::Instant::now() + LIMIT;
     loop {
         let output = run(&["load", file.to_str().unwrap(), "--tree", "t", "--key", "id", "--endpoints", &node.address]);
         assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
@@ -227,7 +227,7 @@ fn a_watch_from_a_number_that_is_not_there_yet_says_so_and_begins_there() {
     put(&node, "t", "k", "1");
     let arguments = ["watch", "t", "--from-txn", "3", "--count", "1", "--endpoints", &node.address];
     let mut watch = Process::start(&arguments, &temp.path().join("log"));
-    wait_for("a word about it", || watch.read_log().contains("txn 3 is not there yet, the newest is 1").then_some(()));
+    watch.wait_for_log("txn 3 is not there yet, the newest is 1");
     for value in ["2", "3", "4"] {
         put(&node, "t", "k", value);
     }

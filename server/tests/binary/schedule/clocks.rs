@@ -3,15 +3,15 @@
 use std::process::Command;
 use std::time::SystemTime;
 
-use super::{Bed, applied, json, put, status, text};
-use crate::common::{Node, run, stderr, wait_for};
+use super::{applied, status};
+use crate::common::{BackupBed, Node, run, run_json, run_ok, stderr, text, wait_for};
 
 const YEAR: i64 = 365 * 86_400;
 
-impl Bed {
+impl BackupBed {
     /// The first node of a cluster, with a clock that [`Self::shift_clock`] sets.
     fn node_with_a_clock(&self, seconds: i64) -> Node {
-        let [library, link, dir] = ["shift.so", "shift", "n1"].map(|name| self.temp.path().join(name));
+        let [library, link, dir] = ["shift.so", "shift", "n1"].map(|name| self.dir(name));
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/binary/shift_clock.c");
         assert!(
             Command::new("cc").args(["-shared", "-fPIC", "-o", text(&library), source]).status().unwrap().success()
@@ -19,15 +19,13 @@ impl Bed {
         self.shift_clock(seconds);
         let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--config", text(&self.config)];
         let environment = [("LD_PRELOAD", text(&library).to_owned()), ("CLOCK_SHIFT", text(&link).to_owned())];
-        let mut node = Node::spawn_with(&dir, &flags, &environment);
-        node.ready();
-        node
+        Node::spawn_with(&dir, &flags, &environment).when_ready()
     }
 
     fn shift_clock(&self, seconds: i64) {
-        let next = self.temp.path().join("next");
+        let next = self.dir("next");
         std::os::unix::fs::symlink(seconds.to_string(), &next).unwrap();
-        std::fs::rename(next, self.temp.path().join("shift")).unwrap();
+        std::fs::rename(next, self.dir("shift")).unwrap();
     }
 
     /// Asserts that the state of now can be restored by its time, after `meanwhile` and a full backup.
@@ -35,7 +33,7 @@ impl Bed {
         let (txn, moment) = (applied(node), humantime::format_rfc3339_micros(SystemTime::now()).to_string());
         meanwhile();
         back_up(node);
-        let to = self.temp.path().join("restored");
+        let to = self.dir("restored");
         let output = run(&["restore", "--from", &self.place, "--to", text(&to), "--to-time", &moment]);
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(said.contains(&format!(": txn {txn} at ")), "txn {txn}: {said}{}", stderr(&output));
@@ -43,17 +41,12 @@ impl Bed {
 }
 
 fn back_up(node: &Node) {
-    let output = run(&["backup", "full", "--target", "near", "--node", &node.address]);
-    assert!(output.status.success(), "{}", stderr(&output));
-}
-
-fn logs(node: &Node, words: &str) {
-    wait_for(words, || node.process.read_log().contains(words).then_some(()));
+    run_ok(&["backup", "full", "--target", "near", "--node", &node.address]);
 }
 
 #[test]
 fn the_schedule_continues_after_a_clock_was_ahead_or_behind() {
-    let bed = Bed::new("incremental_every = \"1s\"\n");
+    let bed = BackupBed::new("incremental_every = \"1s\"\n");
     let node = bed.node_with_a_clock(YEAR);
     for shift in [YEAR, 0, -YEAR, 0] {
         bed.shift_clock(shift);
@@ -66,29 +59,29 @@ fn the_schedule_continues_after_a_clock_was_ahead_or_behind() {
 
 #[test]
 fn a_moment_after_the_correction_has_what_was_written_under_the_wrong_clock() {
-    let bed = Bed::new("");
+    let bed = BackupBed::new("");
     let node = bed.node_with_a_clock(0);
-    put(&node, "before");
+    node.put("before", "v");
     back_up(&node);
     bed.shift_clock(YEAR);
-    put(&node, "meanwhile");
+    node.put("meanwhile", "v");
     back_up(&node);
     bed.shift_clock(0);
-    logs(&node, "a clock was set back");
-    let target = &json(&["backup", "status", "--node", &node.address]).unwrap()["targets"][0];
+    node.process.wait_for_log("a clock was set back");
+    let target = &run_json(&["backup", "status", "--node", &node.address]).unwrap()["targets"][0];
     assert!(target["newest"].is_object() && target["age_seconds"].is_null(), "{target}");
-    bed.assert_now_is_restored(&node, || put(&node, "after"));
+    bed.assert_now_is_restored(&node, || node.put("after", "v"));
 }
 
 #[test]
 fn two_right_clocks_outvote_that_of_the_leader() {
-    let bed = Bed::new("");
+    let bed = BackupBed::new("");
     let leader = bed.node_with_a_clock(-YEAR);
     let _others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &leader.address]));
-    logs(&leader, "this machine's clock is");
+    leader.process.wait_for_log("this machine's clock is");
     let said = String::from_utf8(run(&["cluster", "status", "--endpoints", &leader.address]).stdout).unwrap();
     assert!(said.contains("n1: its clock is 365 days behind") && !said.contains("n2: its clock"), "{said}");
-    put(&leader, "a");
+    leader.put("a", "v");
     back_up(&leader);
     for field in ["end_time", "as_of"] {
         let time = humantime::parse_rfc3339(bed.listed()["chains"][0][0][field].as_str().unwrap()).unwrap();
@@ -98,7 +91,7 @@ fn two_right_clocks_outvote_that_of_the_leader() {
 
 #[test]
 fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
-    let bed = Bed::new("");
+    let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap", "--checkpoint-mib", "1", "--retention-mib", "0"]);
     let write_until = |what: &str, index: u64| {
         wait_for(what, || {
@@ -107,9 +100,9 @@ fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
             status(&node)?["nodes"][0][what]["index"].as_u64().filter(|found| *found >= index)
         });
     };
-    put(&node, "a");
+    node.put("a", "v");
     back_up(&node);
-    put(&node, "b");
+    node.put("b", "v");
     bed.assert_now_is_restored(&node, || {
         write_until("purged", 0);
         write_until("checkpointed", 40);
@@ -120,14 +113,14 @@ fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
 
 #[test]
 fn a_moment_after_the_correction_has_what_was_written_under_a_clock_that_was_behind() {
-    let bed = Bed::new("");
+    let bed = BackupBed::new("");
     let node = bed.node_with_a_clock(0);
-    put(&node, "before");
+    node.put("before", "v");
     back_up(&node);
     bed.shift_clock(-YEAR);
-    logs(&node, "a clock was set back");
-    put(&node, "meanwhile");
+    node.process.wait_for_log("a clock was set back");
+    node.put("meanwhile", "v");
     bed.shift_clock(0);
-    logs(&node, "the clock has reached");
-    bed.assert_now_is_restored(&node, || put(&node, "after"));
+    node.process.wait_for_log("the clock has reached");
+    bed.assert_now_is_restored(&node, || node.put("after", "v"));
 }

@@ -10,8 +10,8 @@ use calamus_engine::Database;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::{DONE, FAILED, members, put, text, three, voters};
-use crate::common::{Node, run, stderr, wait_for};
+use super::three;
+use crate::common::{BINARY, DONE, FAILED, Node, members, run, stderr, text, voters, wait_for};
 
 /// A folder, and a user to whom permissions apply: `nobody` where the tests run as root.
 struct User(TempDir);
@@ -20,7 +20,7 @@ impl User {
     fn new() -> User {
         let user = User(tempfile::tempdir().unwrap());
         // The build directory may be closed to that user.
-        let (from, to) = (env!("CARGO_BIN_EXE_calamus"), user.path("calamus"));
+        let (from, to) = (BINARY, user.path("calamus"));
         assert!(fs::hard_link(from, &to).is_ok() || Command::new("cp").arg(from).arg(&to).status().unwrap().success());
         fs::set_permissions(user.0.path(), Permissions::from_mode(0o755)).unwrap();
         user
@@ -68,9 +68,9 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
     fs::write(&config, format!("[backup.targets.near]\nurl = {:?}\n", text(&user.path("mnt/backups")))).unwrap();
     let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--config", text(&config)];
     let mut node = Node::start(&user.path("mnt/node"), &flags);
-    put(&node.address, "k");
+    node.put("k", "v");
     assert_eq!(run(&["backup", "full", "--target", "near", "--node", &node.address]).status.code(), DONE);
-    assert_eq!(node.process.end(Signal::TERM).code(), DONE);
+    node.process.stop(Signal::TERM);
     let open = Database::open(&user.path("mnt/embedded")).unwrap();
     user.chmod("a=r mnt/embedded/lock");
     user.chmod("-R a=rX mnt/node mnt/backups");
@@ -110,12 +110,11 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
 fn with_one_stopped(temp: &Path) -> ([PathBuf; 3], Vec<Node>, File) {
     let dirs = ["n1", "n2", "n3"].map(|name| temp.join(name));
     let mut nodes = three(&dirs);
-    put(&nodes[0].address, "k");
+    nodes[0].put("k", "v");
     wait_until_it_has(&nodes[2], "k");
     wait_for("the file `cluster` is there", || dirs[2].join("cluster").exists().then_some(()));
-    assert_eq!(nodes[2].process.end(Signal::TERM).code(), DONE);
-    let data =
-        fs::read_dir(&dirs[2]).unwrap().map(|entry| entry.unwrap().path().join("data")).find(|data| data.exists());
+    nodes[2].process.stop(Signal::TERM);
+    let data = calamus_harness::compare::data_file(&dirs[2]);
     (dirs, nodes, File::options().write(true).open(data.unwrap()).unwrap())
 }
 
@@ -142,11 +141,11 @@ fn a_node_that_needs_a_page_which_no_other_has_any_more_is_filled_again() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, mut nodes, data) = with_one_stopped(temp.path());
     data.write_all_at(b"damage", 2 * 8192 + 4000).unwrap();
-    put(&nodes[0].address, "later");
+    nodes[0].put("later", "v");
     // Their last checkpoint overwrites the version that the third one needs.
     for node in 0..2 {
         wait_until_it_has(&nodes[node], "later");
-        assert_eq!(nodes[node].process.end(Signal::TERM).code(), DONE);
+        nodes[node].process.stop(Signal::TERM);
         nodes[node] = Node::start(&dirs[node], &[]);
     }
     nodes[2] = Node::spawn(&dirs[2], &[]);
@@ -189,7 +188,7 @@ fn a_leader_builds_nothing_on_a_page_that_rots_after_it_was_read() {
         wait_until_it_has(follower, "next");
         assert!(!follower.process.read_log().contains("differs"));
     }
-    wait_for("the repair", || leader.process.read_log().contains("a damaged page is repaired").then_some(()));
+    leader.process.wait_for_log("a damaged page is repaired");
 }
 
 #[test]

@@ -1,0 +1,134 @@
+//! Shuts the cluster down: stops writes, waits until the nodes have the same state, then stops followers before the
+//! leader.
+//!
+//! SIGUSR1 disables the leadership transfer, and the leader stops last, so there is no election. The shutdown therefore
+//! appends no entry, and all data files end up identical.
+
+use std::time::Duration;
+
+use calamus_engine::env::{Disk, RealDisk};
+use calamus_harness::Wait;
+use calamus_proto::v1::{FreezeRequest, NodeStatus, Role};
+use futures::future::join_all;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::child::Children;
+use super::event::{Event, Printer};
+use super::layout::Layout;
+use super::monitor::{Monitor, NodeProbe};
+use crate::failure::Failure;
+use crate::serve::PID_FILE;
+use crate::{peer, small_file};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the nodes may take to reach the same state.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to exit before it is killed. Its last checkpoint can be large.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a killed process may take to disappear. The kernel first frees its memory.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Shuts down all nodes, including those started by hand.
+pub async fn shut_down(children: &mut Children, monitor: &Monitor, printer: &Printer) -> Result<(), Failure> {
+    printer.print(&Event::Ending);
+    let ours = live(children, monitor).await;
+    join_all(ours.iter().map(|node| peer::freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT))).await;
+    printer.print(&converge(children, monitor).await);
+    let mut order = live(children, monitor).await;
+    order.sort_by_key(|status| status.role() == Role::Leader);
+    let mut killed = Vec::new();
+    for status in &order {
+        if !stop(children, status).await {
+            killed.push(status.name.clone());
+        }
+    }
+    // Skip children that have exited by themselves. Any other remaining node is frozen or hung.
+    while children.take_exit().is_some() {}
+    killed.extend(kill_all(children).await);
+    killed.sort();
+    killed.dedup();
+    printer.print(&Event::Ended);
+    if killed.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(
+        format!("not every node shut down cleanly: {}", killed.join(", ")),
+        "the node failed, or was killed because it did not respond or exit in time",
+        "start again with the same --dir: a killed node recovers by itself",
+    ))
+}
+
+/// Kills all remaining nodes and returns their names.
+pub async fn kill_all(children: &mut Children) -> Vec<String> {
+    // Dropping a child kills it.
+    let mut killed: Vec<String> = std::mem::take(&mut children.running).into_keys().collect();
+    for node in &children.layout.nodes {
+        let Some(pid) = lock_holder(&children.layout, &node.name) else { continue };
+        let _ = kill_process(pid, Signal::KILL);
+        wait_for_exit(&children.layout, &node.name, KILL_TIMEOUT).await;
+        killed.push(node.name.clone());
+    }
+    killed
+}
+
+/// The nodes of this cluster that respond.
+async fn live(children: &Children, monitor: &Monitor) -> Vec<NodeStatus> {
+    monitor.probe(children).await.iter().filter_map(NodeProbe::status).cloned().collect()
+}
+
+/// Waits until every live node has applied the last entry of the longest log.
+async fn converge(children: &Children, monitor: &Monitor) -> Event {
+    let wait = Wait::until("the nodes converge").at_most(CONVERGE_TIMEOUT).every_ms(25);
+    loop {
+        let mut live = live(children, monitor).await;
+        // A removed node receives no more entries, so wait only for the leader's members.
+        if let Some(leader) = live.iter().find(|status| status.role() == Role::Leader)
+            && let Ok(view) = peer::status(&leader.address, true, CALL_TIMEOUT).await
+        {
+            live.retain(|status| view.members.iter().any(|member| member.raft_id == status.raft_id));
+        }
+        let last = live.iter().filter_map(|status| status.last_log.as_ref().map(|at| at.index)).max().unwrap_or(0);
+        let applied = |status: &NodeStatus| status.applied.as_ref().map_or(0, |at| at.index);
+        if live.iter().all(|status| applied(status) == last) {
+            return Event::Equal { index: last, nodes: live.len() };
+        }
+        if wait.pause().await.is_err() {
+            let words = |status: &NodeStatus| format!("{} {} of {last}", status.name, applied(status));
+            return Event::NotEqual { applied: live.iter().map(words).collect() };
+        }
+    }
+}
+
+/// Asks a node to exit. Returns `false` if it fails or does not exit in time.
+async fn stop(children: &mut Children, node: &NodeStatus) -> bool {
+    if let Some(child) = children.running.get_mut(&node.name) {
+        let clean =
+            child.signal(Signal::USR1).is_ok() && child.end(EXIT_TIMEOUT).await.is_ok_and(|exit| exit.success());
+        children.running.remove(&node.name);
+        return clean;
+    }
+    let Some(pid) = i32::try_from(node.process_id).ok().and_then(Pid::from_raw) else { return false };
+    kill_process(pid, Signal::USR1).is_ok() && wait_for_exit(&children.layout, &node.name, EXIT_TIMEOUT).await
+}
+
+/// The process that holds the lock of a node's directory. This finds a node that was started by hand even if it hangs,
+/// and never names a process outside the cluster.
+fn lock_holder(layout: &Layout, name: &str) -> Option<Pid> {
+    let (disk, directory) = (RealDisk::new(), layout.node_dir(name));
+    if !layout.has_database(name) || disk.lock(&directory).ok()?.is_some() {
+        return None;
+    }
+    let text = small_file::read(&disk, &directory, PID_FILE).ok()??;
+    Pid::from_raw(std::str::from_utf8(&text).ok()?.trim().parse().ok()?)
+}
+
+/// Waits until a node's directory is unlocked. Returns `false` on timeout.
+async fn wait_for_exit(layout: &Layout, name: &str, limit: Duration) -> bool {
+    let wait = Wait::until("the node exits").at_most(limit).every_ms(25);
+    while lock_holder(layout, name).is_some() {
+        if wait.pause().await.is_err() {
+            return false;
+        }
+    }
+    true
+}
