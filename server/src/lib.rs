@@ -25,27 +25,19 @@
 //! Direction: `cli` uses everything else and nothing uses `cli`; `serve` uses `startup` and `services`, and `services` uses
 //! `backup` and `watch`; `services` and `startup` do not know each other.
 
-pub mod again;
 pub mod backup;
 pub mod cli;
-mod clock;
+mod compat;
 pub mod config;
-pub mod connections;
 pub mod dev;
-pub mod disk;
-pub mod endpoint;
 pub mod failure;
-pub mod moved;
-pub mod output;
-pub mod parent;
 pub mod peer;
 pub mod planted;
+pub mod process;
 pub mod seeding;
 pub mod serve;
 pub mod services;
-pub mod settings;
-pub mod signals;
-pub mod small_file;
 pub mod startup;
-pub mod status;
 pub mod watch;
+
+pub use compat::*;

@@ -34,15 +34,17 @@ use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::backup::{hold, schedule};
 use crate::config::NodeConfig;
-use crate::connections::{self, Connections, Counted};
+use crate::config::faults;
+use crate::config::file::Settings;
 use crate::failure::Failure;
+use crate::peer::{address, clock};
+use crate::process::signals::{Harmless, take};
+use crate::process::{output, parent, restart};
 use crate::seeding::Wishes;
+use crate::services::admission::{self, Connections, Counted};
 use crate::services::{self, Health};
-use crate::settings::Settings;
-use crate::signals::{Harmless, take};
 use crate::startup::first_start::{FirstStart, How};
-use crate::startup::{self, Opened, join, known};
-use crate::{again, clock, disk, moved, output, parent, small_file};
+use crate::startup::{self, Opened, cluster_file, join, small_file};
 
 /// Holds the process id while the node runs: `DIR/pid`.
 pub const PID_FILE: &str = "pid";
@@ -66,11 +68,11 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const FRAME_BYTES: u32 = 256 << 10;
 
 /// Runs the node until it is told to end.
-pub fn run(config: &NodeConfig, door: disk::Door) -> Result<(), Failure> {
+pub fn run(config: &NodeConfig, door: faults::Door) -> Result<(), Failure> {
     parent::tie();
-    let config = &if again::is_so() {
-        again::keep_name();
-        again::of_this_node(config)
+    let config = &if restart::is_so() {
+        restart::keep_name();
+        restart::of_this_node(config)
     } else {
         config.clone()
     };
@@ -91,25 +93,25 @@ pub fn run(config: &NodeConfig, door: disk::Door) -> Result<(), Failure> {
     ended
 }
 
-async fn serve(config: &NodeConfig, door: disk::Door) -> Result<(), Failure> {
+async fn serve(config: &NodeConfig, door: faults::Door) -> Result<(), Failure> {
     // Before anything is opened: a signal during a long recovery must not kill in the middle of a start for nothing.
     let mut ends = Ends::new()?;
     let ended = run_node(config, door, &mut ends).await;
-    let pause = again::pause_after_failure().filter(|_| !ends.asked);
+    let pause = restart::pause_after_failure().filter(|_| !ends.asked);
     let (Err(failure), Some(pause)) = (&ended, pause) else { return ended };
     error!(%failure, ?pause, "this node could not start again; it will be tried once more");
     tokio::select! {
         _ = ends.next() => ended,
-        () = tokio::time::sleep(pause) => Err(again::once_more()),
+        () = tokio::time::sleep(pause) => Err(restart::once_more()),
     }
 }
 
-async fn run_node(config: &NodeConfig, door: disk::Door, ends: &mut Ends) -> Result<(), Failure> {
+async fn run_node(config: &NodeConfig, door: faults::Door, ends: &mut Ends) -> Result<(), Failure> {
     let began = Instant::now();
-    let files = connections::raise_limit();
-    connections::warn_of_limit(files);
+    let files = admission::raise_limit();
+    admission::warn_of_limit(files);
     let settings = Settings::read(config.config.as_deref())?;
-    let disk = disk::from_environment(door)?;
+    let disk = faults::from_environment(door)?;
     let opened = tokio::select! {
         opened = startup::open(config, disk) => opened?,
         _ = ends.next() => return Ok(()),
@@ -243,8 +245,8 @@ impl Member<'_> {
         }
         tokio::select! {
             ended = self.be_ready() => ended,
-            never = moved::keep_known(self.node) => match never {},
-            never = known::keep(self.node, self.disk, self.dir) => match never {},
+            never = address::keep_known(self.node) => match never {},
+            never = cluster_file::keep(self.node, self.disk, self.dir) => match never {},
         }
     }
 
@@ -303,8 +305,8 @@ impl Member<'_> {
             "the consensus has stopped; this node answers local reads only, and starts again as soon as it can"
         );
         self.health.set(false).await;
-        let damage = again::lasting_damage(self.node.engine(), &why, self.began);
-        Err(again::when_possible(self.disk, self.dir, self.began, damage.as_deref()).await)
+        let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
+        Err(restart::when_possible(self.disk, self.dir, self.began, damage.as_deref()).await)
     }
 }
 

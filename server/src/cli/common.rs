@@ -7,7 +7,7 @@ use calamus_client::{Client, ConnectError, Options, ReadAs, Waiting, WaitingReas
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 
-use crate::endpoint::Endpoint;
+use crate::config::Endpoint;
 use crate::failure::{Exit, Failure};
 
 /// Where `calamus dev` listens by default, when those ports are free.

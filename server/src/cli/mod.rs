@@ -5,16 +5,16 @@
 //! code is one of [`Exit`].
 
 mod backup;
-mod check;
+
 mod cluster;
 mod common;
 pub mod data;
 mod dev;
 mod drill;
-mod journal;
-mod page;
+mod offline;
+
 mod restore;
-mod salvage;
+
 mod serve;
 pub mod table;
 mod watch;
@@ -23,11 +23,12 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::disk::Door;
-pub use crate::endpoint::Endpoint;
+pub use crate::config::Endpoint;
+use crate::config::faults::Door;
 pub use crate::failure::{Exit, Failure};
-use crate::output;
+use crate::process::output;
 pub use common::{ClientArgs, DEFAULT_ENDPOINTS, block_on};
+use offline::{check, journal, page, salvage};
 
 /// Calamus: a replicated transactional key/value database whose storage journal is its Raft log.
 #[derive(Debug, Parser)]

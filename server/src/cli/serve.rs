@@ -7,8 +7,8 @@ use tracing_subscriber::EnvFilter;
 
 use super::{Exit, Failure};
 use crate::config::NodeConfig;
-use crate::disk::Door;
-use crate::output;
+use crate::config::faults::Door;
+use crate::process::output;
 
 /// Runs one node until SIGTERM or SIGINT (hands leadership over, checkpoints, exits 0); SIGUSR1 ends it without
 /// handing over.

@@ -20,7 +20,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::backup::schedule;
 use crate::peer::{self, FORWARDED_METADATA, mark_forwarded};
 use crate::seeding::{SeedWish, Wishes};
-use crate::status::{of_node_error, with_detail};
+use crate::services::status::{of_node_error, with_detail};
 
 /// How long another node may take to say how it is: a hung one must not hang the table of all.
 const STATUS_LIMIT: Duration = Duration::from_millis(700);

@@ -18,8 +18,8 @@ use calamus_replication::execute::range::KeyRange;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::{copies, scan};
-use crate::status::of_txn_error;
+use super::{read_pool, scan};
+use crate::services::status::of_txn_error;
 
 /// The service of one node.
 pub struct KvService {
@@ -117,7 +117,7 @@ fn find(txn: &ReadTxn, tree: &str, key: &Bytes, most_bytes: usize) -> Result<Fou
 
 /// Copies an entry on a thread of its own; the snapshot goes there and ends there.
 async fn copy_large(txn: ReadTxn, tree: String, key: Bytes) -> Result<Option<Entry>, TxnError> {
-    let copied = copies::run(move || find(&txn, &tree, &key, usize::MAX)).await;
+    let copied = read_pool::run(move || find(&txn, &tree, &key, usize::MAX)).await;
     match copied {
         Ok(Ok(Found::Small(entry))) => Ok(Some(entry)),
         Ok(Ok(Found::Missing | Found::Large)) => {
@@ -158,7 +158,7 @@ impl KvService {
             .map_err(|(word, text)| TxnError::invalid(word, format!("the range is malformed: {text}")))?;
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
         let bounds = whole.clone();
-        let part = copies::run(move || txn.read_part_ahead(&tree, bounds.start(), bounds.end(), false)).await;
+        let part = read_pool::run(move || txn.read_part_ahead(&tree, bounds.start(), bounds.end(), false)).await;
         let (_, next) = part.map_err(|_| broke_off())?.map_err(|error| scan::read_failed(&error))?;
         let (first, rest) = next.map(|key| whole.split_at(key.into())).unzip();
         Ok(SplitResponse { first: Some(first.or(range).unwrap_or_default()), rest })
@@ -168,7 +168,7 @@ impl KvService {
         let seen = request.at_least.unwrap_or_default();
         let (txn, read_point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
         // There may be any number of them.
-        let listed = copies::run(move || txn.trees()).await.map_err(|_| broke_off())?;
+        let listed = read_pool::run(move || txn.trees()).await.map_err(|_| broke_off())?;
         let trees = listed
             .map_err(|error| scan::read_failed(&error))?
             .into_iter()

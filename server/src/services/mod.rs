@@ -4,14 +4,16 @@
 //! transport before it is read. Health says SERVING only while the node is ready and reaches a quorum. No page of the map is
 //! referred to across an await: answers are copied first. A call that names another cluster is refused before a service sees it.
 
+pub(crate) mod admission;
 mod backup;
 mod cluster;
-mod copies;
 mod health;
 mod kv;
 mod of_cluster;
+mod read_pool;
 mod scan;
 mod seed_stream;
+pub mod status;
 mod watch;
 
 use calamus_proto::MAX_MESSAGE_BYTES;

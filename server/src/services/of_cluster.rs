@@ -20,7 +20,7 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::status::with_detail;
+use crate::services::status::with_detail;
 
 /// A service that takes only calls which mean this cluster, or name none.
 #[derive(Clone)]

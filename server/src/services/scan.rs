@@ -19,9 +19,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::copies;
 use super::kv::{INLINE_BYTES, consistency};
-use crate::status::of_txn_error;
+use super::read_pool;
+use crate::services::status::of_txn_error;
 
 /// About how many bytes of keys and values go into a message; one larger entry goes alone.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -72,7 +72,7 @@ async fn produce(
     sender: mpsc::Sender<Result<ScanResponse, Status>>,
 ) {
     loop {
-        let copied = copies::run(move || {
+        let copied = read_pool::run(move || {
             let entries = scan.next_chunk(&txn, CHUNK);
             (scan, txn, entries)
         });

@@ -5,7 +5,7 @@ use calamus_proto::v1::watch_server::Watch;
 use calamus_replication::Node;
 use tonic::{Request, Response, Status};
 
-use crate::status::of_txn_error;
+use crate::services::status::of_txn_error;
 use crate::watch::{WatchStream, Watches};
 
 /// The service of one node.

@@ -12,8 +12,8 @@ use tracing::{info, warn};
 use super::first_start::{FirstStart, How};
 use super::listen::{self, Listening};
 use super::{Opened, SMALL_FILES_BYTES, cannot_make, check_name, home, hosts, join, open_error, options, patience};
+use crate::config::Endpoint;
 use crate::config::NodeConfig;
-use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::peer;
 

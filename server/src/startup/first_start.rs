@@ -10,8 +10,8 @@ use calamus_engine::env::Disk;
 use calamus_engine::error::StorageError;
 use serde::{Deserialize, Serialize};
 
+use super::small_file;
 use crate::config::JoinAs;
-use crate::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "first-start";

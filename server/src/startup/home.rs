@@ -28,8 +28,8 @@ use calamus_engine::env::Disk;
 use calamus_engine::error::StorageError;
 use serde::{Deserialize, Serialize};
 
+use super::small_file;
 use crate::failure::Failure;
-use crate::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "home";

@@ -6,7 +6,7 @@ use std::net::{IpAddr, TcpListener, ToSocketAddrs};
 use tracing::warn;
 
 use super::join::Joined;
-use crate::endpoint::Endpoint;
+use crate::config::Endpoint;
 use crate::failure::Failure;
 
 /// A socket that listens, and its addresses as they are kept in `node.meta`.

@@ -9,15 +9,16 @@
 //! a new one: listen, ask the cluster that is to be joined, write `first-start` and `home`, make the database. One that is
 //! damaged beyond opening becomes a new one if the other nodes can fill it: see [`refill`].
 
+pub mod cluster_file;
+pub mod directory;
 mod existing;
 pub mod first_start;
 pub mod home;
 pub mod join;
-pub mod known;
 pub mod listen;
 mod open_error;
-pub mod place;
 pub mod refill;
+pub mod small_file;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,10 +32,11 @@ use tracing::info;
 use crate::config::{JoinAs, NodeConfig};
 use crate::failure::{Exit, Failure};
 use crate::planted;
+pub use directory as place;
+use directory::Place;
 use existing::{Existing, open_existing};
 use first_start::{FirstStart, How};
 use listen::Listening;
-use place::Place;
 
 /// What the small files that a start writes take at most, in bytes: a full disk must not keep a node from starting.
 const SMALL_FILES_BYTES: u64 = 64 << 10;
@@ -53,14 +55,14 @@ pub struct Opened {
 
 /// Opens or makes the directory of `config`.
 pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
-    place::must_be_writable(&config.dir)?;
+    directory::must_be_writable(&config.dir)?;
     // Without `home` the directory may be a copy. A refill is safe even then: it votes under a new raft id.
     let home = || home::damage(&*disk, &config.dir).filter(|_| !config.directory_was_moved);
-    if let Some(damage) = crate::again::damage_before().or_else(home) {
+    if let Some(damage) = crate::process::restart::damage_before().or_else(home) {
         refill::try_to_begin(config, &*disk, &damage).await;
     }
     refill::go_on(&*disk, &config.dir)?;
-    let damage = match place::look(&*disk, &config.dir)? {
+    let damage = match directory::look(&*disk, &config.dir)? {
         Place::Database => match open_existing(config, Arc::clone(&disk)).await? {
             Existing::Opened(opened) => return Ok(*opened),
             Existing::Damaged(why) => why,
@@ -72,7 +74,7 @@ pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Fa
         }
         Place::Unfinished(found) => {
             info!(dir = %config.dir.display(), "an earlier first start was cut off; going on with it");
-            place::clear_unfinished(&*disk, &config.dir).map_err(|error| cannot_make(&config.dir, &error))?;
+            directory::clear_unfinished(&*disk, &config.dir).map_err(|error| cannot_make(&config.dir, &error))?;
             let planned = plan_new(config, Some(found))?;
             return make_new(config, disk, planned).await;
         }
@@ -101,8 +103,8 @@ fn options(config: &NodeConfig) -> Result<EngineOptions, Failure> {
 /// What a first start needs, from the flags and, where they are silent, from an earlier attempt.
 struct Planned {
     name: String,
-    listen: crate::endpoint::Endpoint,
-    advertise: Option<crate::endpoint::Endpoint>,
+    listen: crate::config::Endpoint,
+    advertise: Option<crate::config::Endpoint>,
     how: How,
     join_as: Option<JoinAs>,
     again: bool,
@@ -117,7 +119,7 @@ fn plan_new(config: &NodeConfig, earlier: Option<FirstStart>) -> Result<Planned,
              cluster or --join HOST:PORT for one that is there; if there should be a database, check --dir",
         )
     };
-    let kept = |text: &str| text.parse::<crate::endpoint::Endpoint>().ok();
+    let kept = |text: &str| text.parse::<crate::config::Endpoint>().ok();
     let how = match (config.hosts().first(), config.bootstrap, &earlier) {
         // The flags are left over from its first start.
         (_, _, Some(earlier)) if earlier.again => earlier.how.clone(),

@@ -43,13 +43,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::cluster_file::Known;
 use super::first_start::{FirstStart, How};
 use super::join::{self, Joined};
-use super::known::Known;
+use super::small_file;
 use super::{open_error, patience};
 use crate::config::NodeConfig;
 use crate::failure::Failure;
-use crate::small_file;
 
 /// The mark of a directory whose files are being set aside.
 const MARK: &str = "setting-aside";

@@ -156,4 +156,5 @@ fn bounds(range: &Bounds) -> KeyBounds {
 }
 
 #[cfg(test)]
+#[path = "filter_test.rs"]
 mod filter_test;

@@ -24,7 +24,7 @@ use tracing::warn;
 use super::READ_BYTES;
 use super::filter::Filter;
 use super::tip::{Look, Reached, SharedTip, Tip, TipEnded};
-use crate::status::of_txn_error;
+use crate::services::status::of_txn_error;
 
 /// How often an idle stream says how far it is, if the client does not say.
 const HEARTBEAT: Duration = Duration::from_secs(2);

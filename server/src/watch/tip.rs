@@ -186,4 +186,5 @@ impl Tip {
 }
 
 #[cfg(test)]
+#[path = "tip_test.rs"]
 mod tip_test;

@@ -10,7 +10,7 @@ use super::{STATUS_LIMIT, nobody_there, rows};
 use crate::cli::common::{print, waits_for};
 use crate::cli::table::role_word;
 use crate::cli::{ClientArgs, Exit, Failure};
-use crate::{clock, peer};
+use crate::peer::{self, clock};
 
 /// After how long the next endpoint is asked as well, if the ones before it have not answered.
 const STAGGER: Duration = Duration::from_millis(100);

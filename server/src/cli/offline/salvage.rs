@@ -12,8 +12,8 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use super::check::{must_be_a_node, next_for, progress_bar};
-use super::common::print;
-use super::{Exit, Failure, table};
+use crate::cli::common::print;
+use crate::cli::{Exit, Failure, table};
 
 /// Copies what can still be read of a stopped node's directory into a new database that stands alone, and lists what
 /// cannot. Only reads DIR. Exit code 0: everything was copied; 4: all but what is listed; 1: nothing.

@@ -14,8 +14,8 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use super::common::print;
-use super::{Exit, Failure};
+use crate::cli::common::print;
+use crate::cli::{Exit, Failure};
 
 /// Checks a node's directory while the node is stopped: node.meta, vote, every frame, every page, every tree, the digest.
 /// Goes on past what it finds, and changes nothing. Exit code 0: sound; 4: damage was found; 1: it cannot be checked.

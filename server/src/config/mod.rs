@@ -3,6 +3,9 @@
 //! A directory remembers its identity: name, listen address and advertised address stand in `node.meta`. So only the
 //! first start needs more than `--dir`; later flags move the addresses, and a name that differs is refused.
 
+mod endpoint;
+pub mod faults;
+pub mod file;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -15,9 +18,9 @@ use clap::builder::{FalseyValueParser, Resettable};
 use clap::{Arg, Args, Command, ValueEnum};
 use serde::{Deserialize, Serialize};
 
-use crate::endpoint::Endpoint;
 use crate::failure::Failure;
 use crate::seeding::SeedWish;
+pub use endpoint::Endpoint;
 
 /// What is logged by default: the consensus library speaks of every retry, and what matters of it is logged by us.
 pub const DEFAULT_LOG: &str = "info,openraft=error";

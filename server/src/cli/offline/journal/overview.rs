@@ -7,7 +7,7 @@ use calamus_engine::ids::LogId;
 use calamus_engine::journal::{SegmentInfo, Survey};
 use serde_json::{Value, json};
 
-use super::super::table;
+use crate::cli::table;
 
 /// Prints it, as a table or as one document.
 pub fn write(out: &mut impl Write, journal: &Path, found: &Survey, as_json: bool) -> io::Result<()> {

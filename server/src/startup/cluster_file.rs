@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::refill;
-use crate::small_file;
+use super::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "cluster";

@@ -11,8 +11,8 @@ use calamus_engine::page::PageKind;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::common::print;
-use super::{Exit, Failure};
+use crate::cli::common::print;
+use crate::cli::{Exit, Failure};
 
 /// Keys are shown up to this length, in bytes.
 const SHOWN_KEY_BYTES: usize = 32;

@@ -16,8 +16,8 @@ use calamus_engine::error::StorageError;
 use calamus_engine::journal::{Survey, survey};
 use clap::Args;
 
-use super::common::{stdout_failed, unless_gone};
-use super::{Exit, Failure};
+use crate::cli::common::{stdout_failed, unless_gone};
+use crate::cli::{Exit, Failure};
 
 /// Shows a node's journal: segments and end, or its frames, or their operations. Reads on behind damage. Exit code 4:
 /// frames are damaged.

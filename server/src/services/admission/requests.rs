@@ -14,7 +14,7 @@ use tonic::codegen::http::{Request as HttpRequest, Response};
 use tower::Service;
 
 use super::Connection;
-use crate::status;
+use crate::services::status;
 
 /// The services that clients use. What the other nodes and operators need is not refused for want of descriptors.
 const OF_CLIENTS: [&str; 2] = ["/calamus.v1.Kv/", "/calamus.v1.Watch/"];

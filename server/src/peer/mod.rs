@@ -1,5 +1,7 @@
 //! One-shot calls to the `Cluster` service of another node, each with its time limit.
 
+pub mod address;
+pub(crate) mod clock;
 use std::time::Duration;
 
 use calamus_proto::v1::cluster_client::ClusterClient;

@@ -5,7 +5,7 @@
 
 use rustix::process::{Pid, getppid};
 
-use crate::output;
+use crate::process::output;
 
 /// Holds the process id of the parent that this process must not outlive.
 pub const VARIABLE: &str = "CALAMUS_PARENT";

@@ -9,7 +9,7 @@ use calamus_engine::txn::ops::{OperationKind, OperationView, ValueAt};
 use calamus_engine::txn::record::Record;
 use serde_json::{Value, json};
 
-use super::super::table;
+use crate::cli::table;
 
 /// How to print.
 pub struct Lines {

@@ -18,7 +18,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use super::first_start::{self, FirstStart};
-use super::{known, refill};
+use super::{cluster_file, refill};
 use crate::failure::Failure;
 
 /// What stands in a directory.
@@ -87,7 +87,7 @@ pub fn look(disk: &dyn Disk, directory: &Path) -> Result<Place, Failure> {
             "run the same `calamus restore` again: it begins anew",
         ));
     }
-    if names.iter().any(|name| name == known::FILE) {
+    if names.iter().any(|name| name == cluster_file::FILE) {
         return Ok(Place::Lost);
     }
     let is_harmless = |name: &str| HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name);

@@ -1,7 +1,7 @@
 //! `calamus watch TREE`
 
-mod lines;
-mod saved;
+mod format;
+mod position_file;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -63,7 +63,7 @@ pub fn run(args: &WatchArgs) -> Result<Exit, Failure> {
 }
 
 async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
-    let saved = args.position.as_deref().map(saved::load).transpose()?.flatten();
+    let saved = args.position.as_deref().map(position_file::load).transpose()?.flatten();
     let from = match (saved, args.from_txn) {
         (Some(position), _) => WatchFrom::After(position),
         (None, Some(txn_id)) => WatchFrom::After(Position::after_txn(txn_id)),
@@ -94,8 +94,8 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     while left != Some(0) {
         if let WatchEvent::Txn(txn) = watch.next_event().await.map_err(|error| failed(&error))? {
             let text = match args.client.json {
-                true => lines::json(&txn, args.hex),
-                false => lines::text(&txn, args.hex, args.keys_only),
+                true => format::json(&txn, args.hex),
+                false => format::text(&txn, args.hex, args.keys_only),
             };
             match print(&text) {
                 Ok(()) => {}
@@ -110,7 +110,7 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         if let (Some(path), Some(position)) = (&args.position, watch.position())
             && saved.as_ref() != Some(position)
         {
-            saved::save(path, position)?;
+            position_file::save(path, position)?;
             saved = Some(position.clone());
         }
     }

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use crate::config::NodeConfig;
 use crate::failure::Failure;
-use crate::output;
+use crate::process::output;
 
 /// How many times in a row this process has started again by itself, and how many of the last of these starts failed.
 const VARIABLE: &str = "CALAMUS_STARTED_AGAIN";

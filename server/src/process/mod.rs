@@ -1,0 +1,13 @@
+//! Operating system support for the long-running commands, `calamus serve` and `calamus dev`.
+//!
+//! ```text
+//! output    stdout and stderr that never block the caller
+//! parent    exit together with the parent process
+//! restart   automatic restart after the consensus has stopped
+//! signals   shutdown signals and ignored signals
+//! ```
+
+pub(crate) mod output;
+pub mod parent;
+pub(crate) mod restart;
+pub(crate) mod signals;
