@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::client::{Client, LONGEST, ReadFrom};
-use crate::known::{Left, Purpose};
-use crate::nodes::Node;
+use crate::routing::{Left, Purpose};
+use crate::connections::Node;
 use crate::outcome::{ReadError, TxnError};
 use crate::retry::{OTHER_CLUSTER, Refusal, TIMEOUT, UNREACHABLE, had_ended};
 

@@ -12,11 +12,11 @@ use prost::Message;
 use tonic::Code;
 
 use crate::calls::{IfUnknown, Tries};
-use crate::cluster::Cluster;
+use crate::admin::Cluster;
 use crate::discovery::{ConnectError, Discovery};
-use crate::nodes::Node;
+use crate::connections::Node;
 use crate::outcome::{Committed, Failure, ReadError, TxnError};
-use crate::read::ReadAs;
+use crate::raw::ReadAs;
 use crate::retry::Backoff;
 use crate::topology::Topology;
 use crate::txn::Txn;

@@ -7,7 +7,7 @@ use calamus_proto::v1::{Range, SplitRequest, SplitResponse};
 use tonic::Code;
 
 use crate::client::Client;
-use crate::nodes::Node;
+use crate::connections::Node;
 use crate::outcome::TxnError;
 use crate::session::Session;
 use crate::txn::Txn;

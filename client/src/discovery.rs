@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::client::{Options, ReadFrom};
 use crate::endpoint::{Endpoint, EndpointError};
-use crate::known::{Known, Left, Purpose};
-use crate::names;
-use crate::nodes::Nodes;
+use crate::routing::{Known, Left, Purpose};
+use crate::dns;
+use crate::connections::Nodes;
 use crate::retry::Refusal;
 use crate::topology::{KnownNode, Topology, TopologyError};
 use crate::waiting::Waits;
@@ -179,7 +179,7 @@ impl Discovery {
 
     async fn look_up_names(&self) {
         let seeds = self.known().seeds().to_vec();
-        let found = names::behind(&seeds).await;
+        let found = dns::behind(&seeds).await;
         self.known().take_behind_names(found);
     }
 

@@ -59,21 +59,21 @@
 
 #![allow(clippy::result_large_err, reason = "a refusal is made once for a failed call over the network")]
 
-mod beside;
+mod health;
 mod calls;
 mod client;
-mod cluster;
+mod admin;
 mod delete;
 mod discovery;
 mod endpoint;
-mod known;
-mod names;
-mod nodes;
+mod routing;
+mod dns;
+mod connections;
 mod outcome;
-mod read;
+mod raw;
 mod retry;
 mod session;
-mod stream;
+mod scan;
 mod topology;
 mod txn;
 mod waiting;
@@ -82,7 +82,7 @@ mod watch;
 #[cfg(test)]
 mod client_test;
 #[cfg(test)]
-mod ordinary_test;
+mod conditions_test;
 #[cfg(test)]
 mod scripted_test;
 #[cfg(test)]
@@ -91,15 +91,15 @@ mod session_test;
 pub use calamus_proto::v1 as proto;
 pub use calamus_proto::v1::{Consistency, Entry, Range, ReadPoint, SeenTxn, TreeInfo};
 pub use client::{Client, Options, ReadFrom};
-pub use cluster::Cluster;
+pub use admin::Cluster;
 pub use delete::RangeDelete;
 pub use discovery::ConnectError;
 pub use endpoint::{Endpoint, EndpointError};
 pub use outcome::{Committed, Failure, Outcome, ReadError, TxnError};
-pub use read::ReadAs;
+pub use raw::ReadAs;
 pub use retry::Backoff;
 pub use session::{Pending, ResumeError, Session, SessionState};
-pub use stream::{ScanOptions, ScanStream};
+pub use scan::{ScanOptions, ScanStream};
 pub use topology::{KnownNode, Topology, TopologyError};
 pub use txn::{Compare, Txn, range};
 pub use waiting::{Waiting, WaitingReason};

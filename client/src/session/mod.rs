@@ -41,7 +41,7 @@ pub use state::{ResumeError, SessionState};
 
 use crate::calls::IfUnknown;
 use crate::client::{Client, ReadFrom};
-use crate::nodes::Node;
+use crate::connections::Node;
 use crate::outcome::{Committed, Failure, Outcome, TxnError};
 use crate::txn::Txn;
 

@@ -9,7 +9,7 @@ use tonic::Code;
 use super::Session;
 use crate::calls::{IfUnknown, Tries};
 use crate::client::{LONGEST, ReadFrom, committed, with_timeout};
-use crate::nodes::Node;
+use crate::connections::Node;
 use crate::outcome::{Committed, Failure, TxnError};
 use crate::retry::Refusal;
 

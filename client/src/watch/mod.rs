@@ -9,7 +9,7 @@
 //!
 //! A connection of its own: a program that takes its time over changes must not fill the windows that other calls need.
 
-mod begin;
+mod start;
 mod error;
 mod not_held;
 mod order;
@@ -27,15 +27,15 @@ use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-pub(crate) use begin::Beginnings;
-use begin::{Begin, NotBegun};
+pub(crate) use start::Beginnings;
+use start::{Begin, NotBegun};
 pub use error::WatchError;
 use not_held::NotHeldBy;
 use order::{Broke, Stand};
 pub use position::{Position, PositionError};
 
 use crate::client::{Client, LONGEST};
-use crate::known::Purpose;
+use crate::routing::Purpose;
 use crate::outcome::Failure;
 use crate::retry::{OTHER_CLUSTER, Refusal, UNREACHABLE};
 

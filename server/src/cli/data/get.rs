@@ -6,7 +6,7 @@ use calamus_client::Client;
 use clap::Args;
 use serde_json::{Map, json};
 
-use super::read::ReadArgs;
+use super::args::ReadArgs;
 use super::{DataArgs, bytes};
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure};

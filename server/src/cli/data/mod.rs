@@ -10,7 +10,7 @@ mod get;
 mod input;
 mod load;
 mod put;
-mod read;
+mod args;
 mod scan;
 mod session;
 mod trees;

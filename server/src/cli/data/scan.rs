@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::del::RangeArgs;
 use super::input::json;
-use super::read::ReadArgs;
+use super::args::ReadArgs;
 use super::{DataArgs, bytes};
 use crate::cli::common::{stdout_failed, unless_gone};
 use crate::cli::{Exit, Failure};

@@ -6,7 +6,7 @@ use comfy_table::CellAlignment;
 use serde_json::json;
 
 use super::DataArgs;
-use super::read::ReadArgs;
+use super::args::ReadArgs;
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure, table};
 

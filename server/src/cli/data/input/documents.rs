@@ -3,9 +3,9 @@
 use std::io::{self, Read};
 use std::ops::Range;
 
-use super::causes::{self, Cause, Wanted};
+use super::diagnosis::{self, Cause, Wanted};
 use super::json::{self, Stop};
-use super::{Source, Text, kinds};
+use super::{Source, Text, formats};
 
 /// So much is read at once.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -257,7 +257,7 @@ impl Documents {
 
     /// Whether the text is of a known other kind.
     fn is_other_kind(&mut self) -> Result<bool, BadText> {
-        Ok(kinds::text(self.look(BEGINNING_BYTES)?).is_some())
+        Ok(formats::text(self.look(BEGINNING_BYTES)?).is_some())
     }
 
     /// What is here, where something else belongs.
@@ -265,8 +265,8 @@ impl Documents {
         let (any, state) = (self.any, self.state);
         let beginning = self.look(BEGINNING_BYTES)?.to_vec();
         if !any && state == State::Outside {
-            let kind = kinds::binary(&beginning).or_else(|| kinds::text(&beginning));
-            let kind = kind.or_else(|| kinds::unknown_binary(&beginning));
+            let kind = formats::binary(&beginning).or_else(|| formats::text(&beginning));
+            let kind = kind.or_else(|| formats::unknown_binary(&beginning));
             if let Some(kind) = kind {
                 let make = if kind.way.contains("FILE") { "make JSON lines of it: " } else { "" };
                 let (what, next) = (format!("this is not JSON but {}", kind.what), format!("{make}{}", kind.way));
@@ -320,7 +320,7 @@ impl Documents {
             (b'0'..=b'9', _) if first_line.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'\r' | b' ')) => {
                 cause("a number where a document belongs", "a document is an object: { ... }")
             }
-            _ => causes::unexpected(&beginning, Wanted::Document),
+            _ => diagnosis::unexpected(&beginning, Wanted::Document),
         };
         Ok(self.bad_at(0, cause))
     }
@@ -356,7 +356,7 @@ impl Documents {
     }
 
     fn not_utf8(&self, at: usize) -> BadText {
-        self.bad_at(at, causes::encoding(&self.buffer, self.at + at))
+        self.bad_at(at, diagnosis::encoding(&self.buffer, self.at + at))
     }
 
     fn bad_at(&self, at: usize, Cause { what, next }: Cause) -> BadText {

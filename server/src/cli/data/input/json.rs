@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::causes::{self, Cause, Wanted};
+use super::diagnosis::{self, Cause, Wanted};
 
 /// How deep arrays and objects may be within each other, as `serde_json` has it.
 pub(in crate::cli::data) const MAX_DEPTH: usize = 127;
@@ -89,7 +89,7 @@ impl Walk<'_> {
         if rest.len() < LOOK_BYTES && !self.whole {
             return Stop::Short;
         }
-        Stop::Bad { at: self.at, cause: causes::unexpected(&rest[..rest.len().min(LOOK_BYTES)], wanted) }
+        Stop::Bad { at: self.at, cause: diagnosis::unexpected(&rest[..rest.len().min(LOOK_BYTES)], wanted) }
     }
 
     /// Something is missing after the part that ended at `after`; unless what is there instead says more.

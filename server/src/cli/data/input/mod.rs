@@ -10,11 +10,11 @@
 //! | `causes` | why a text is no JSON |
 //! | `kinds` | what a file is that is no JSON, and the way from there |
 
-mod causes;
+mod diagnosis;
 mod documents;
 pub(super) mod json;
-mod kinds;
-mod live;
+mod formats;
+mod pipe;
 mod utf16;
 
 use std::fs::File;
@@ -25,9 +25,9 @@ use std::path::Path;
 use flate2::read::MultiGzDecoder;
 
 pub(super) use documents::{BadText, Documents, Found, Place};
-pub(super) use live::Text;
+pub(super) use pipe::Text;
 
-use self::kinds::Kind;
+use self::formats::Kind;
 use self::utf16::Utf16;
 use crate::cli::{Exit, Failure};
 
@@ -202,7 +202,7 @@ fn text(mut reader: Box<dyn Read + Send>) -> Result<(Box<dyn Read + Send>, &'sta
     if head.contains(&0) || head.starts_with(b"PK") {
         fill(&mut *reader, &mut head, BINARY_HEAD_BYTES)?;
     }
-    if let Some(kind) = kinds::binary(&head) {
+    if let Some(kind) = formats::binary(&head) {
         return Err(Refused::Kind(kind));
     }
     let refused = |what: &str, way: &str| Err(Refused::Kind(Kind { what: what.to_owned(), way: way.to_owned() }));

@@ -9,9 +9,9 @@ use futures::stream::{BoxStream, Stream, StreamExt};
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
-use crate::nodes::{Node, RunningScan};
+use crate::connections::{Node, RunningScan};
 use crate::outcome::{Failure, ReadError};
-use crate::read::ReadAs;
+use crate::raw::ReadAs;
 use crate::retry::Refusal;
 
 /// What a scan returns, and how.

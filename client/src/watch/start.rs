@@ -19,7 +19,7 @@ use tonic::Code;
 use super::Position;
 use crate::client::{Client, Options};
 use crate::outcome::{Failure, ReadError};
-use crate::read::ReadAs;
+use crate::raw::ReadAs;
 use crate::retry::TIMEOUT;
 
 /// Changes wait no longer than this: where no place can be read in this time, none of them is committed either.

@@ -8,7 +8,7 @@ use tonic::Response;
 
 use crate::calls::IfUnknown;
 use crate::client::{Client, ReadFrom};
-use crate::nodes::Node;
+use crate::connections::Node;
 use crate::outcome::{ReadError, TxnError};
 use crate::retry::Refusal;
 

@@ -9,8 +9,8 @@ use tonic::Status;
 
 use crate::client::{Client, ReadFrom};
 use crate::discovery::Discovery;
-use crate::known::Left;
-use crate::nodes::Node;
+use crate::routing::Left;
+use crate::connections::Node;
 use crate::outcome::ReadError;
 
 /// The first wait before a node that was left is asked again; it doubles up to the last.

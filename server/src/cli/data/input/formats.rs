@@ -1,6 +1,6 @@
 //! Files that are no JSON: what they are, and the way from there to documents.
 
-use super::causes;
+use super::diagnosis;
 
 /// What a file is, and how its data gets out.
 #[derive(Debug, PartialEq, Eq)]
@@ -221,7 +221,7 @@ fn table(beginning: &[u8]) -> Option<Kind> {
         sign => format!("{kind} with `{sign}` between its fields"),
     };
     let mut encoding = "ENCODING";
-    if let Some(word) = causes::old_word(beginning) {
+    if let Some(word) = diagnosis::old_word(beginning) {
         encoding = "cp1252";
         what.push_str(&format!(", and not in UTF-8: if it is in Windows-1252, as Excel saves it, it has `{word}`"));
     }
