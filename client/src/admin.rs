@@ -1,4 +1,4 @@
-//! Status of the cluster, and changes to it.
+//! Operators' calls: cluster status and membership changes.
 
 use calamus_proto::v1::{
     AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, ObserveRequest, PromoteRequest,
@@ -6,37 +6,37 @@ use calamus_proto::v1::{
 };
 use tonic::Response;
 
-use crate::calls::IfUnknown;
-use crate::client::{Client, ReadFrom};
-use crate::connections::Node;
+use crate::calls::{IfUnknown, rpc};
+use crate::client::Client;
+use crate::connections::Connection;
 use crate::outcome::{ReadError, TxnError};
-use crate::retry::Refusal;
+use crate::retry::AttemptError;
 
-/// The cluster's own affairs. Changes end like transactions: made, not made, or unknown.
+/// Cluster status and membership. Like a transaction, a change is committed, not committed or unknown.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     client: Client,
 }
 
-impl Cluster {
-    pub(crate) fn new(client: Client) -> Cluster {
-        Cluster { client }
+impl Client {
+    /// Returns the handle for operators' calls. Part of the default feature `admin`.
+    // Not `cfg`: programs that use version 0.1.0 with `default-features = false` must still compile.
+    #[cfg_attr(not(feature = "admin"), doc(hidden), deprecated(note = "enable the feature `admin`"))]
+    pub fn cluster(&self) -> Cluster {
+        Cluster { client: self.clone() }
     }
+}
 
-    /// What one node sees; with `all_nodes`, each member's own view too.
+impl Cluster {
+    /// Returns one node's status and, with `all_nodes`, that of every member.
     ///
     /// # Errors
     /// If no node answers within the deadline.
     pub async fn status(&self, all_nodes: bool) -> Result<StatusResponse, ReadError> {
-        let request = StatusRequest { all_nodes };
-        self.client
-            .read_patiently(|node: Node, _| async move {
-                node.cluster().status(node.ours(request)).await.map(Response::into_inner)
-            })
-            .await
+        self.client.read_unhedged(rpc!(cluster.status, StatusRequest { all_nodes })).await
     }
 
-    /// What the node at this address sees. Asked once: a node that does not answer is what the caller wants to know.
+    /// Returns the status of the node at this address, without retrying.
     ///
     /// # Errors
     /// If that node does not answer.
@@ -45,126 +45,95 @@ impl Cluster {
         self.once(address, |node| async move { node.cluster().status(request).await }).await
     }
 
-    /// Adds a node. Adding the same raft id again changes nothing, so it is repeated after an unknown outcome.
+    /// Adds a node. Retried after an unknown outcome, because adding the same raft id twice changes nothing.
     ///
     /// # Errors
-    /// If it is not known to be made.
+    /// If the change fails or its outcome is unknown.
     pub async fn add(&self, request: AddRequest) -> Result<AddResponse, TxnError> {
-        let call = |node: Node, _| {
-            let request = request.clone();
-            async move { node.cluster().add(node.ours(request)).await.map(Response::into_inner) }
-        };
-        let deadline = self.client.options().deadline;
-        Ok(self.client.change(ReadFrom::Leader, IfUnknown::Repeat, deadline, call).await?.0)
+        self.client.write(IfUnknown::Repeat, rpc!(cluster.add, request.clone())).await
     }
 
-    /// Removes a node by name; returns the members that remain. `force_cluster_id`: see the proto; empty for no force.
+    /// Removes a member and returns the remaining ones. `force_cluster_id` is normally empty: see [`RemoveRequest`].
     ///
     /// # Errors
-    /// If it is not known to be made.
+    /// If the change fails or its outcome is unknown.
     pub async fn remove(&self, name: &str, force_cluster_id: &str) -> Result<Vec<Member>, TxnError> {
         let request = RemoveRequest { name: name.to_owned(), force_cluster_id: force_cluster_id.to_owned() };
-        let call = |node: Node, _| {
-            let request = request.clone();
-            async move { node.cluster().remove(node.ours(request)).await.map(Response::into_inner) }
-        };
-        let deadline = self.client.options().deadline;
-        Ok(self.client.change(ReadFrom::Leader, IfUnknown::Stop, deadline, call).await?.0.members)
+        Ok(self.client.write(IfUnknown::Stop, rpc!(cluster.remove, request.clone())).await?.members)
     }
 
-    /// Makes a voter of a member without a vote, once it has caught up. Asked again, it says how far that is.
+    /// Promotes a member to voter once it has caught up. Call it again to poll the progress.
     ///
     /// # Errors
-    /// If it is not known to be agreed on.
+    /// If the request fails or its outcome is unknown.
     pub async fn promote(&self, name: &str) -> Result<ChangeResponse, TxnError> {
-        let request = PromoteRequest { name: name.to_owned() };
-        let call = |node: Node, _| {
-            let request = request.clone();
-            async move { node.cluster().promote(node.ours(request)).await.map(Response::into_inner) }
-        };
-        let deadline = self.client.options().deadline;
-        Ok(self.client.change(ReadFrom::Leader, IfUnknown::Repeat, deadline, call).await?.0)
+        self.client.write(IfUnknown::Repeat, rpc!(cluster.promote, PromoteRequest { name: name.to_owned() })).await
     }
 
-    /// Makes an observer of a member. `force_cluster_id`: as for [`Self::remove`].
+    /// Turns a member into an observer. `force_cluster_id` is as for [`Self::remove`].
     ///
     /// # Errors
-    /// If it is not known to be made.
+    /// If the change fails or its outcome is unknown.
     pub async fn observe(&self, name: &str, force_cluster_id: &str) -> Result<ChangeResponse, TxnError> {
         let request = ObserveRequest { name: name.to_owned(), force_cluster_id: force_cluster_id.to_owned() };
-        let call = |node: Node, _| {
-            let request = request.clone();
-            async move { node.cluster().observe(node.ours(request)).await.map(Response::into_inner) }
-        };
-        let deadline = self.client.options().deadline;
-        Ok(self.client.change(ReadFrom::Leader, IfUnknown::Repeat, deadline, call).await?.0)
+        self.client.write(IfUnknown::Repeat, rpc!(cluster.observe, request.clone())).await
     }
 
-    /// Puts a node in the place of a member of another name, once it has caught up. Asked again, it says how far that is.
+    /// Replaces a member with a differently named node, once that node has caught up. Call it again to poll the
+    /// progress.
     ///
     /// # Errors
-    /// If it is not known to be agreed on.
+    /// If the request fails or its outcome is unknown.
     pub async fn replace(&self, request: ReplaceRequest) -> Result<ChangeResponse, TxnError> {
-        let call = |node: Node, _| {
-            let request = request.clone();
-            async move { node.cluster().replace(node.ours(request)).await.map(Response::into_inner) }
-        };
-        let deadline = self.client.options().deadline;
-        Ok(self.client.change(ReadFrom::Leader, IfUnknown::Repeat, deadline, call).await?.0)
+        self.client.write(IfUnknown::Repeat, rpc!(cluster.replace, request.clone())).await
     }
 
-    /// Hands leadership to the named voter, or with an empty name to the most caught-up one; returns the new leader's name.
+    /// Transfers leadership to the named voter, or to the most up-to-date one if `to` is empty. Returns the new
+    /// leader's name.
     ///
     /// # Errors
-    /// If it is not known to be made.
+    /// If the change fails or its outcome is unknown.
     pub async fn transfer(&self, to: &str) -> Result<String, TxnError> {
         let request = TransferRequest { to: to.to_owned() };
-        let call = |node: Node, _| {
-            let request = request.clone();
-            async move { node.cluster().transfer(node.ours(request)).await.map(Response::into_inner) }
-        };
-        let deadline = self.client.options().deadline;
-        let leader = self.client.change(ReadFrom::Leader, IfUnknown::Stop, deadline, call).await?.0.leader;
-        self.client.discovery().refresh().await;
+        let leader = self.client.write(IfUnknown::Stop, rpc!(cluster.transfer, request.clone())).await?.leader;
+        self.client.discovery.refresh().await;
         Ok(leader)
     }
 
-    /// Stops (or allows again) the admission of transactions on the node at this address.
+    /// Makes the node at this address stop or resume accepting transactions.
     ///
     /// # Errors
     /// If that node does not answer.
     pub async fn freeze(&self, address: &str, frozen: bool) -> Result<FreezeResponse, ReadError> {
-        self.once(address, |node| async move { node.cluster().freeze(node.ours(FreezeRequest { frozen })).await }).await
+        self.once(address, |node| async move { node.cluster().freeze(node.request(FreezeRequest { frozen })).await })
+            .await
     }
 
-    /// Says what the node at this address is to be filled from, if it has to be: `any`, `leader`, `node:NAME`, or
-    /// `backup:TARGET` for a target of its configuration.
+    /// Sets the preferred seeding source of the node at this address: `any`, `leader`, `node:NAME`, or `backup:TARGET`
+    /// for one of its configured targets.
     ///
     /// # Errors
-    /// If that node does not answer, or refuses it.
+    /// If that node does not answer, or rejects the source.
     pub async fn seed_from(&self, address: &str, from: &str) -> Result<(), ReadError> {
         let request = SeedFromRequest { from: from.to_owned() };
         self.once(address, |node| async move { node.cluster().seed_from(request).await }).await.map(drop)
     }
 
-    /// One attempt at one node.
-    async fn once<T, F>(&self, address: &str, call: impl FnOnce(Node) -> F) -> Result<T, ReadError>
+    /// Calls one node, without retrying.
+    async fn once<T, F>(&self, address: &str, call: impl FnOnce(Connection) -> F) -> Result<T, ReadError>
     where
         F: Future<Output = Result<Response<T>, tonic::Status>>,
     {
-        let wait = self.client.options().attempt_timeout;
-        let nodes = &self.client.discovery().nodes;
+        let wait = self.client.options.attempt_timeout;
+        let pool = &self.client.discovery.pool;
         let answer = tokio::time::timeout(wait, async {
-            let node = nodes.connect(address).await?;
-            call(node.clone()).await.map(Response::into_inner).map_err(|status| {
-                let refusal = Refusal::of(&status, address);
-                if refusal.broken {
-                    nodes.forget(&node);
-                }
-                refusal
-            })
+            let node = pool.connect(address).await?;
+            let response = call(node.clone()).await;
+            response
+                .map(Response::into_inner)
+                .map_err(|status| pool.evict_if_broken(&node, AttemptError::of(&status, address)))
         });
-        let answer = answer.await.unwrap_or_else(|_| Err(Refusal::silent(address, wait)));
-        answer.map_err(|refusal| ReadError(refusal.failure))
+        let answer = answer.await.unwrap_or_else(|_| Err(AttemptError::silent(address, wait)));
+        answer.map_err(|error| ReadError(error.failure))
     }
 }

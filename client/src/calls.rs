@@ -1,8 +1,8 @@
-//! The loop around each call: whom to ask, when to ask again, and when to stop.
+//! The retry loop: which node to call, when to retry, and when to give up.
 //!
-//! A change is sent to one node at a time, and again only where the answer to the last attempt allows it. A read that has no answer
-//! soon is asked of a second node beside the first: whichever answers ends it, and reads leave the other node until it answers
-//! again.
+//! A write goes to one node at a time, and is retried only if the last failure allows it. A slow read is hedged: the
+//! client also sends it to a second node and takes the first response. Reads then avoid the slow node until it
+//! recovers.
 
 use std::pin::{Pin, pin};
 use std::sync::{Mutex, PoisonError};
@@ -12,22 +12,22 @@ use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use crate::client::{Client, LONGEST, ReadFrom};
-use crate::routing::{Left, Purpose};
-use crate::connections::Node;
+use crate::client::{Client, MAX_TIMEOUT, ReadFrom};
+use crate::connections::Connection;
 use crate::outcome::{ReadError, TxnError};
-use crate::retry::{OTHER_CLUSTER, Refusal, TIMEOUT, UNREACHABLE, had_ended};
+use crate::retry::{AttemptError, OTHER_CLUSTER, TIMEOUT, UNREACHABLE, was_closed};
+use crate::routing::{Avoided, Purpose};
 
-/// How often in a row a node's word on who leads is followed at once, without a wait.
+/// How many consecutive redirects to a leader the client follows without backing off.
 const REDIRECTS: u32 = 3;
-/// The least time that another attempt is begun with.
-const LEAST_ATTEMPT: Duration = Duration::from_millis(250);
-/// How long a read has one node to itself.
-const SECOND_READ_AFTER: Duration = Duration::from_millis(250);
-/// How long a connection may take while there is one to another node, which forwards.
-const CONNECT_PATIENCE: Duration = Duration::from_millis(500);
+/// The minimum time that must remain for another attempt.
+const MIN_ATTEMPT: Duration = Duration::from_millis(250);
+/// How long a read waits before it is also sent to a second node.
+const HEDGE_AFTER: Duration = Duration::from_millis(250);
+/// The connect timeout when the client is already connected to another node, which can forward the call.
+const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What may be done when the outcome of an attempt is unknown.
+/// Whether to retry after an attempt with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IfUnknown {
     Repeat,
@@ -39,163 +39,145 @@ pub(crate) enum IfUnknown {
 pub(crate) struct Tries {
     pub attempts: u32,
     pub unknown: u32,
-    /// Attempts that came as far as a node which answered for itself, or was lost.
+    /// Attempts that may have reached a node able to execute them.
     pub sent: u32,
 }
 
-/// How a call is to be made.
+/// The routing and retry policy of one call.
 #[derive(Clone, Debug)]
 struct Plan<'a> {
     purpose: Purpose,
-    from: ReadFrom,
     if_unknown: IfUnknown,
     end: Instant,
-    /// The node that is not to be asked first.
-    but_not: Option<String>,
-    /// Where to write down which node is asked.
+    /// A node to avoid in the first attempt.
+    exclude: Option<String>,
+    /// Receives the address of each attempt, so that a hedged read can pick another node.
     asked: Option<&'a Mutex<String>>,
 }
 
-type Done<T> = Result<(T, Tries), (Refusal, Tries)>;
+type Done<T> = Result<(T, Tries), (AttemptError, Tries)>;
+
+/// One attempt of a call. The retry loop gets it from a closure that takes a connection and the attempt's time limit.
+pub(crate) trait Attempt<T>: Future<Output = Result<T, Status>> {}
+impl<T, F: Future<Output = Result<T, Status>>> Attempt<T> for F {}
+
+/// Builds that closure for a unary RPC. `$message` is evaluated once per attempt.
+macro_rules! rpc {
+    ($service:ident.$method:ident, $message:expr) => {
+        |node: $crate::connections::Connection, _| {
+            let request = node.request($message);
+            async move { node.$service().$method(request).await.map(tonic::Response::into_inner) }
+        }
+    };
+}
+pub(crate) use rpc;
 
 impl Client {
-    /// A call that changes nothing and that every node answers soon.
-    pub(crate) async fn read<T, F, C>(&self, call: C) -> Result<T, ReadError>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
+    /// Runs a read that should be quick, and hedges it if it is slow.
+    pub(crate) async fn read<T, F: Attempt<T>>(
+        &self,
+        call: impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, ReadError> {
         let (begun, asked) = (Instant::now(), Mutex::default());
-        let plan = Plan { asked: Some(&asked), ..self.reading(begun) };
+        let plan = Plan { asked: Some(&asked), ..self.read_plan(begun) };
         let mut first = pin!(self.attempts(plan, &call));
-        let done = match timeout(SECOND_READ_AFTER, &mut first).await {
+        let done = match timeout(HEDGE_AFTER, &mut first).await {
             Ok(done) => done,
-            Err(_) => self.discovery().told(self.read_beside(first, &asked, begun, &call)).await,
+            Err(_) => self.discovery.with_diagnosis(self.hedge(first, &asked, begun, &call)).await,
         };
-        done.map(|(value, _)| value).map_err(|(refusal, _)| ReadError(self.explained(refusal, begun).failure))
+        done.map(|(value, _)| value).map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
     }
 
-    /// A call that changes nothing, and that a node may take its time over.
-    pub(crate) async fn read_patiently<T, F, C>(&self, call: C) -> Result<T, ReadError>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
+    /// Runs a read that may legitimately take long.
+    pub(crate) async fn read_unhedged<T, F: Attempt<T>>(
+        &self,
+        call: impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, ReadError> {
         let begun = Instant::now();
-        let done = self.discovery().told(self.attempts(self.reading(begun), &call)).await;
-        done.map(|(value, _)| value).map_err(|(refusal, _)| ReadError(self.explained(refusal, begun).failure))
+        let done = self.discovery.with_diagnosis(self.attempts(self.read_plan(begun), &call)).await;
+        done.map(|(value, _)| value).map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
     }
 
-    fn reading(&self, begun: Instant) -> Plan<'static> {
-        let (purpose, from) = (Purpose::Read, self.options().read_from);
-        let end = begun + self.options().deadline;
-        Plan { purpose, from, if_unknown: IfUnknown::Repeat, end, but_not: None, asked: None }
+    fn read_plan(&self, begun: Instant) -> Plan<'static> {
+        let end = begun + self.options.deadline;
+        Plan { purpose: Purpose::Read, if_unknown: IfUnknown::Repeat, end, exclude: None, asked: None }
     }
 
-    /// Asks a second node what the first has not answered yet.
-    async fn read_beside<T, F, C>(
+    /// Races the pending read `first` against the same read on another node.
+    async fn hedge<T, F: Attempt<T>>(
         &self,
         mut first: Pin<&mut impl Future<Output = Done<T>>>,
         asked: &Mutex<String>,
         begun: Instant,
-        call: &C,
-    ) -> Done<T>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
+        call: &impl Fn(Connection, Duration) -> F,
+    ) -> Done<T> {
         let second = async {
-            let _permit = self.discovery().second_reads.acquire().await;
+            let _permit = self.discovery.hedged_reads.acquire().await;
             let slow = asked.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            if !self.discovery().known().has_other_than(&slow) {
+            if !self.discovery.routing().has_other_than(&slow) {
                 std::future::pending::<()>().await;
             }
-            let plan = Plan { but_not: Some(slow.clone()), ..self.reading(begun) };
+            let plan = Plan { exclude: Some(slow.clone()), ..self.read_plan(begun) };
             (slow, self.attempts(plan, call).await)
         };
         tokio::select! {
             biased;
             done = &mut first => done,
             (slow, done) = second => match done {
-                // It ran to the end of its time: so does the first.
-                Err((refusal, _)) if refusal.retryable => first.await,
+                // The second read ran out of time. The first has the same deadline.
+                Err((error, _)) if error.retryable => first.await,
                 answered => {
-                    self.discovery().leave(&slow, Left::ByReads);
+                    self.discovery.avoid(&slow, Avoided::ByReads);
                     answered
                 }
             }
         }
     }
 
-    /// A call that may change something.
-    pub(crate) async fn change<T, F, C>(
+    /// Runs a write within the client's default deadline.
+    pub(crate) async fn write<T, F: Attempt<T>>(
         &self,
-        from: ReadFrom,
         if_unknown: IfUnknown,
-        deadline: Duration,
-        call: C,
-    ) -> Result<(T, Tries), TxnError>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
-        // An attempt that ended unknown may still commit: what a later one was told does not change that.
-        let told = |(refusal, tries): (Refusal, Tries)| match tries.unknown {
-            0 => TxnError::NotCommitted(refusal.failure),
-            _ => TxnError::Unknown(refusal.failure),
-        };
-        self.run(from, if_unknown, deadline, call).await.map_err(told)
+        call: impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, TxnError> {
+        Ok(self.run(if_unknown, self.options.deadline, call).await.map_err(txn_error)?.0)
     }
 
-    /// Calls until it worked, cannot work, must not be repeated, or the deadline is over.
-    pub(crate) async fn run<T, F, C>(
+    /// Retries a write until it succeeds, fails permanently, is unsafe to repeat, or reaches the deadline.
+    pub(crate) async fn run<T, F: Attempt<T>>(
         &self,
-        from: ReadFrom,
         if_unknown: IfUnknown,
         deadline: Duration,
-        call: C,
-    ) -> Done<T>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
+        call: impl Fn(Connection, Duration) -> F,
+    ) -> Done<T> {
         let begun = Instant::now();
-        self.discovery().beginnings.over(deadline).await;
-        let plan = Plan {
-            purpose: Purpose::Change,
-            from,
-            if_unknown,
-            end: begun + deadline.min(LONGEST),
-            but_not: None,
-            asked: None,
-        };
-        let done = self.discovery().told(self.attempts(plan, &call)).await;
-        done.map_err(|(refusal, tries)| (self.explained(refusal, begun), tries))
+        self.discovery.starting_watches.wait_for_all(deadline).await;
+        let end = begun + deadline.min(MAX_TIMEOUT);
+        let plan = Plan { purpose: Purpose::Write, if_unknown, end, exclude: None, asked: None };
+        let done = self.discovery.with_diagnosis(self.attempts(plan, &call)).await;
+        done.map_err(|(error, tries)| (self.explained(error, begun), tries))
     }
 
-    /// The error of a call with what it waited for.
-    pub(crate) fn explained(&self, mut refusal: Refusal, begun: Instant) -> Refusal {
-        if refusal.retryable
-            && let Some(waiting) = self.discovery().waits.found_since(begun)
-            && !refusal.failure.message.contains(&waiting.message)
+    /// Adds the reason why the call had to wait to its error message.
+    pub(crate) fn explained(&self, mut error: AttemptError, begun: Instant) -> AttemptError {
+        if error.retryable
+            && let Some(waiting) = self.discovery.diagnostics.found_since(begun)
+            && !error.failure.message.contains(&waiting.message)
         {
-            refusal.failure.message = format!("{}; {waiting}", refusal.failure.message);
+            error.failure.message = format!("{}; {waiting}", error.failure.message);
         }
-        refusal
+        error
     }
 
-    async fn attempts<T, F, C>(&self, plan: Plan<'_>, call: &C) -> Done<T>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
-        let Plan { purpose, from, if_unknown, end, but_not: mut failed, asked } = plan;
-        let discovery = self.discovery();
-        // A last attempt with no time for an answer would make an unknown outcome out of a known one.
-        let least = LEAST_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
+    async fn attempts<T, F: Attempt<T>>(&self, plan: Plan<'_>, call: &impl Fn(Connection, Duration) -> F) -> Done<T> {
+        let Plan { purpose, if_unknown, end, exclude: mut failed, asked } = plan;
+        let from = if purpose == Purpose::Read { self.options.read_from } else { ReadFrom::Leader };
+        let discovery = &self.discovery;
+        // A last attempt with no time for a response would turn a known outcome into an unknown one.
+        let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
         let mut rng = rand::rngs::SmallRng::from_os_rng();
         let (mut tries, mut redirects, mut failures) = (Tries::default(), 0, 0);
-        let mut attempt_timeout = self.options().attempt_timeout;
+        let mut attempt_timeout = self.options.attempt_timeout;
         discovery.keep_fresh();
         loop {
             let left = end.saturating_duration_since(Instant::now());
@@ -213,103 +195,109 @@ impl Client {
                     let result = self.attempt(&address, budget, call).await;
                     (address, result)
                 }
-                Err(refusal) => (String::new(), Err(refusal)),
+                Err(error) => (String::new(), Err(error)),
             };
-            let mut refusal = match result {
+            let mut error = match result {
                 Ok(value) => return Ok((value, tries)),
-                Err(refusal) => refusal,
+                Err(error) => error,
             };
-            tracing::debug!(address, reason = refusal.failure.reason, unknown = refusal.unknown, "attempt failed");
-            refusal.failure.attempts = tries.attempts;
-            let unreachable = refusal.failure.reason == UNREACHABLE;
-            let stranger = refusal.failure.reason == OTHER_CLUSTER;
-            tries.unknown += u32::from(refusal.unknown);
-            tries.sent += u32::from(!unreachable && !stranger);
-            if refusal.failure.reason == TIMEOUT {
+            tracing::debug!(address, reason = error.failure.reason, unknown = error.unknown, "attempt failed");
+            error.failure.attempts = tries.attempts;
+            let unreachable = error.failure.reason == UNREACHABLE;
+            let foreign = error.failure.reason == OTHER_CLUSTER;
+            tries.unknown += u32::from(error.unknown);
+            tries.sent += u32::from(!unreachable && !foreign);
+            if error.failure.reason == TIMEOUT {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
-            if refusal.broken {
+            if error.broken {
                 discovery.failed(&address, unreachable);
-            } else if stranger && !address.is_empty() {
-                discovery.known().is_stranger(&address, "");
+            } else if foreign && !address.is_empty() {
+                discovery.routing().mark_foreign(&address, "");
             }
-            let named = refusal.leader.as_deref().filter(|leader| **leader != *address);
-            // A node that forwards names the leader also when it got no answer from it: that one is not to be asked next.
-            let elsewhere = named.is_some() && !refusal.leader_is_silent();
+            let named = error.leader.as_deref().filter(|leader| **leader != *address);
+            // A forwarding node names the leader even if the leader did not respond. The client must not follow that
+            // hint.
+            let elsewhere = named.is_some() && !error.leader_is_silent();
             match named {
                 Some(leader) if elsewhere => discovery.hint(leader),
                 Some(leader) => discovery.failed(leader, false),
                 None => {}
             }
-            if !refusal.retryable || (refusal.unknown && if_unknown == IfUnknown::Stop) {
-                return Err((refusal, tries));
+            if !error.retryable || (error.unknown && if_unknown == IfUnknown::Stop) {
+                return Err((error, tries));
             }
-            discovery.waits.refused(&refusal.failure.message);
-            // A leader that refuses a change for a moment is the one to ask again; after worse, another node has to forward. A
-            // read has no need of this node: it may be filled, or far behind.
+            discovery.diagnostics.refused(&error.failure.message);
+            // If the leader rejects a write temporarily, retry there. After a worse failure, let another node forward
+            // the write. A read always moves to another node, because this one may be seeding or lagging.
             let reads = purpose == Purpose::Read;
-            if reads && !refusal.broken && !stranger {
-                discovery.leave(&address, Left::ByReads);
+            if reads && !error.broken && !foreign {
+                discovery.avoid(&address, Avoided::ByReads);
             }
-            failed = (refusal.broken || refusal.unknown || stranger || reads).then_some(address);
+            failed = (error.broken || error.unknown || foreign || reads).then_some(address);
             if elsewhere && redirects < REDIRECTS {
                 redirects += 1;
                 continue;
             }
             redirects = 0;
             failures += 1;
-            let wait = self.options().backoff.wait(failures, &mut rng);
+            let wait = self.options.backoff.wait(failures, &mut rng);
             if Instant::now() + wait + least >= end {
-                return Err((refusal, tries));
+                return Err((error, tries));
             }
-            // The round of questions is left at the end of the wait if it hangs: the next attempt tells more.
+            // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
             let asked = timeout(wait.max(Duration::from_millis(100)), discovery.refresh());
             let _ = tokio::join!(sleep(wait), asked);
             if Instant::now() + least >= end {
-                return Err((refusal, tries));
+                return Err((error, tries));
             }
         }
     }
 
-    async fn attempt<T, F, C>(&self, address: &str, budget: Duration, call: &C) -> Result<T, Refusal>
-    where
-        C: Fn(Node, Duration) -> F,
-        F: Future<Output = Result<T, Status>>,
-    {
-        let (begun, nodes) = (Instant::now(), &self.discovery().nodes);
+    async fn attempt<T, F: Attempt<T>>(
+        &self,
+        address: &str,
+        budget: Duration,
+        call: &impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, AttemptError> {
+        let (begun, pool) = (Instant::now(), &self.discovery.pool);
         let mut first = true;
         loop {
             let node = self.connect_within(address, budget.saturating_sub(begun.elapsed())).await?;
             let left = budget.saturating_sub(begun.elapsed());
-            let refusal = match timeout(left, call(node.clone(), left)).await {
+            let error = match timeout(left, call(node.clone(), left)).await {
                 Ok(Ok(value)) => return Ok(value),
-                Ok(Err(status)) if first && had_ended(&status) => {
-                    nodes.forget(&node);
+                Ok(Err(status)) if first && was_closed(&status) => {
+                    pool.evict(&node);
                     first = false;
                     continue;
                 }
-                Ok(Err(status)) => Refusal::of(&status, address),
-                Err(_) => Refusal::silent(address, left),
+                Ok(Err(status)) => AttemptError::of(&status, address),
+                Err(_) => AttemptError::silent(address, left),
             };
-            if refusal.broken {
-                nodes.forget(&node);
-            }
-            return Err(refusal);
+            return Err(pool.evict_if_broken(&node, error));
         }
     }
 
-    /// Nothing is sent yet: so a connection that takes long may be given up for another node's.
-    async fn connect_within(&self, address: &str, budget: Duration) -> Result<Node, Refusal> {
-        let nodes = &self.discovery().nodes;
-        let mut connecting = pin!(nodes.connect(address));
-        let early = budget.min(CONNECT_PATIENCE);
+    /// Connects, but gives up early if another node is connected. That is safe, because nothing has been sent yet.
+    async fn connect_within(&self, address: &str, budget: Duration) -> Result<Connection, AttemptError> {
+        let pool = &self.discovery.pool;
+        let mut connecting = pin!(pool.connect(address));
+        let early = budget.min(SHORT_CONNECT_TIMEOUT);
         let elapsed = match timeout(early, &mut connecting).await {
             Ok(node) => return node,
             Err(elapsed) => elapsed,
         };
-        if nodes.has_other_than(address) {
-            return Err(Refusal::unreachable(address, &elapsed));
+        if pool.has_other_than(address) {
+            return Err(AttemptError::unreachable(address, &elapsed));
         }
-        timeout(budget - early, connecting).await.unwrap_or_else(|elapsed| Err(Refusal::unreachable(address, &elapsed)))
+        timeout(budget - early, connecting)
+            .await
+            .unwrap_or_else(|elapsed| Err(AttemptError::unreachable(address, &elapsed)))
     }
+}
+
+/// An attempt with an unknown outcome may still commit, whatever later attempts returned.
+pub(crate) fn txn_error((error, tries): (AttemptError, Tries)) -> TxnError {
+    if tries.unknown == 0 { TxnError::NotCommitted(error.failure) } else { TxnError::Unknown(error.failure) }
 }

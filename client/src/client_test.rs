@@ -1,4 +1,4 @@
-//! The client against scripted nodes: leader changes, refusals, connections that end after the call was received.
+//! The client against scripted nodes: leader changes, rejections, and connections that break during a call.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use futures::StreamExt;
 use crate::scripted_test::{Answer, Fake, cluster, lead, refuse};
 use crate::*;
 
-/// An attempt takes as long as a loaded machine needs: tests that count attempts must not time one out.
+/// The attempt timeout allows for a loaded machine, because tests count attempts.
 fn options() -> Options {
     let backoff = Backoff { first: Duration::from_millis(2), most: Duration::from_millis(20) };
     Options {
@@ -21,7 +21,7 @@ fn options() -> Options {
 }
 
 /// For tests in which a node hangs.
-fn impatient() -> Options {
+fn short_attempts() -> Options {
     Options { attempt_timeout: Duration::from_millis(300), ..options() }
 }
 
@@ -60,11 +60,11 @@ async fn a_change_of_leader_is_followed_by_its_hint_and_remembered() {
 }
 
 #[tokio::test]
-async fn a_leader_that_does_not_answer_those_who_forward_is_not_gone_back_to() {
+async fn a_hint_to_an_unresponsive_leader_is_ignored() {
     let fakes = cluster(3);
     let client = connect(&fakes, Options { attempt_timeout: Duration::from_millis(200), ..options() }).await;
     lead(&fakes, 0, 1, "cluster-1");
-    // It stands still, and the others name it all the same: nobody else leads yet.
+    // The leader hangs, but the followers still name it because there has been no election.
     fakes[0].answer([Answer::Hang]);
     for follower in &fakes[1..] {
         follower.answer([refuse(true, "timeout", &fakes[0].address, false)]);
@@ -75,7 +75,7 @@ async fn a_leader_that_does_not_answer_those_who_forward_is_not_gone_back_to() {
 }
 
 #[tokio::test]
-async fn a_refusal_that_may_pass_is_tried_again_until_the_leader_is_there() {
+async fn a_temporary_rejection_is_retried() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
     fakes[0].answer(vec![refuse(false, "no_leader", "", true); 5]);
@@ -83,7 +83,7 @@ async fn a_refusal_that_may_pass_is_tried_again_until_the_leader_is_there() {
 }
 
 #[tokio::test]
-async fn a_refusal_for_good_is_not_committed_and_not_repeated() {
+async fn a_permanent_rejection_is_not_committed_and_not_repeated() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([refuse(false, "value_too_large", "", false)]);
@@ -112,7 +112,7 @@ async fn a_connection_that_ends_after_receipt_is_unknown_and_never_sent_again_by
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_by_the_nodes_word_is_unknown() {
+async fn an_unknown_outcome_reported_by_a_node_stays_unknown() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([refuse(true, "timeout", "", true)]);
@@ -150,11 +150,11 @@ async fn silence_to_the_end_of_the_deadline_is_unknown() {
     let error = client.txn(put().deadline(deadline)).await.unwrap_err();
     assert!(matches!(&error, TxnError::Unknown(f) if f.reason == "timeout"), "{error}");
     assert_eq!(fakes[1].txns(), 0);
-    let told = Duration::from_millis(fakes[0].script.lock().unwrap().txns[0].timeout_ms.into());
-    let early = deadline.saturating_sub(told);
+    let node_timeout = Duration::from_millis(fakes[0].script.lock().unwrap().txns[0].timeout_ms.into());
+    let early = deadline.saturating_sub(node_timeout);
     assert!(
-        early >= Duration::from_millis(100) && told > deadline / 2,
-        "told to answer before the client gives up: {told:?}"
+        early >= Duration::from_millis(100) && node_timeout > deadline / 2,
+        "the node must time out before the client: {node_timeout:?}"
     );
 }
 
@@ -162,11 +162,11 @@ async fn silence_to_the_end_of_the_deadline_is_unknown() {
 async fn work_that_takes_longer_than_an_attempt_is_done_within_the_deadline() {
     let fakes = cluster(1);
     let client = connect(&fakes, Options { attempt_timeout: Duration::from_millis(100), ..options() }).await;
-    // Every attempt takes that long, however often it is begun again.
+    // Every attempt takes this long.
     fakes[0].answer(vec![Answer::Late(Duration::from_millis(350)); 1000]);
     let done = client.txn(put().idempotent()).await.unwrap();
     assert!(done.attempts > 1 && done.unknown_attempts == done.attempts - 1, "{done:?}");
-    // What is not repeated has all of the deadline for its one attempt.
+    // A call that cannot be retried gets the whole deadline for its only attempt.
     assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
 }
 
@@ -194,7 +194,7 @@ async fn an_answer_that_does_not_say_committed_is_unknown() {
 async fn a_leader_that_cannot_be_connected_to_was_sent_nothing() {
     let mut fakes = cluster(3);
     let seeds: Vec<String> = fakes.iter().map(|fake| fake.address.clone()).collect();
-    // The others still name it.
+    // The followers still name the dead leader.
     fakes[0].end();
     let client = Client::connect(seeds, options()).await.unwrap();
     let done = client.txn(put()).await.unwrap();
@@ -203,9 +203,9 @@ async fn a_leader_that_cannot_be_connected_to_was_sent_nothing() {
 }
 
 #[tokio::test]
-async fn reads_leave_a_node_that_hangs_and_one_that_died() {
+async fn reads_avoid_hung_and_dead_nodes() {
     let mut fakes = cluster(3);
-    let client = connect(&fakes, impatient()).await;
+    let client = connect(&fakes, short_attempts()).await;
     fakes[0].answer([Answer::Hang]);
     assert_eq!(client.get("t", "k").await.unwrap().unwrap().value, "v");
     assert_eq!(fakes[1].reads() + fakes[2].reads(), 1);
@@ -214,7 +214,7 @@ async fn reads_leave_a_node_that_hangs_and_one_that_died() {
 }
 
 #[tokio::test]
-async fn reads_go_where_the_caller_said() {
+async fn reads_follow_the_routing_option() {
     let fakes = cluster(3);
     let seeds = [fakes[2].address.clone()];
     let client = Client::connect(seeds, Options { read_from: ReadFrom::Endpoints, ..options() }).await.unwrap();
@@ -230,7 +230,7 @@ async fn reads_go_where_the_caller_said() {
 }
 
 #[tokio::test]
-async fn a_read_refused_for_good_says_why_at_once() {
+async fn a_permanently_rejected_read_is_not_retried() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([refuse(false, "no_such_tree", "", false)]);
@@ -246,7 +246,7 @@ async fn a_scan_is_whole_or_an_error() {
     assert_eq!(scan.read_point().txn_id, 7);
     let keys: Vec<String> = scan.map(|e| String::from_utf8(e.unwrap().key.to_vec()).unwrap()).collect().await;
     assert_eq!(keys, ["k0", "k1", "k2", "k3", "k4", "k5"]);
-    // Broken before the first chunk: another attempt. Broken after it: an error, and what came before it.
+    // A break before the first chunk is retried. A later break yields the entries so far, then an error.
     fakes[0].answer([Answer::BreakAfter(0)]);
     let whole: Vec<_> = client.scan("t", ScanOptions::default()).await.unwrap().collect().await;
     assert!(whole.len() == 6 && whole.iter().all(Result::is_ok));
@@ -259,7 +259,7 @@ async fn a_scan_is_whole_or_an_error() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_an_error_that_names_each_address() {
+async fn an_unreachable_cluster_is_an_error_that_names_each_address() {
     let mut fakes = cluster(2);
     let seeds: Vec<String> = fakes.iter().map(|fake| fake.address.clone()).collect();
     fakes.iter_mut().for_each(Fake::end);
@@ -284,7 +284,7 @@ async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone()
     let client = Client::connect([first], kept.clone()).await.unwrap();
     client.txn(put()).await.unwrap();
     assert_eq!(fakes[1].txns(), 1);
-    // A damaged file is no reason to fail while an address works, and one that names it if there is none.
+    // A damaged file is an error only if no address is given.
     std::fs::write(&file, "{").unwrap();
     let none: [String; 0] = [];
     assert!(matches!(Client::connect(none, kept.clone()).await, Err(ConnectError::Topology(_))));
@@ -292,18 +292,18 @@ async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone()
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_left_aside() {
+async fn a_node_of_another_cluster_is_ignored() {
     let fakes = cluster(1);
-    let stranger = Fake::start();
-    lead(std::slice::from_ref(&stranger), 0, 99, "cluster-2");
-    let seeds = [fakes[0].address.clone(), stranger.address.clone()];
+    let foreign = Fake::start();
+    lead(std::slice::from_ref(&foreign), 0, 99, "cluster-2");
+    let seeds = [fakes[0].address.clone(), foreign.address.clone()];
     // Every transaction goes to the cluster that the client has chosen.
     let client = Client::connect(seeds, options()).await.unwrap();
     let ours = client.topology().cluster_id;
     for _ in 0..5 {
         client.txn(put()).await.unwrap();
     }
-    let (own, other) = (fakes[0].txns(), stranger.txns());
+    let (own, other) = (fakes[0].txns(), foreign.txns());
     assert_eq!((own, other), if ours == "cluster-1" { (5, 0) } else { (0, 5) });
 }
 
@@ -334,13 +334,13 @@ async fn changes_to_the_cluster_go_to_the_leader_and_end_like_transactions() {
 }
 
 #[tokio::test]
-async fn many_callers_that_lose_the_leader_at_once_all_arrive() {
+async fn concurrent_calls_survive_the_loss_of_the_leader() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([Answer::Die]);
     lead(&fakes, 1, 2, "cluster-1");
     let calls = (0..64).map(|_| client.txn(put().idempotent()));
-    // The calls that were under way to the first when it died are among those that were counted there.
+    // The old leader also counted the calls that were in flight when it died.
     let mut unknown = 0;
     for done in futures::future::join_all(calls).await {
         unknown += done.unwrap().unknown_attempts as usize;

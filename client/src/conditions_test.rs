@@ -1,4 +1,4 @@
-//! Ordinary life of a client against scripted nodes: nodes that stand still, addresses that are given again, slow readers.
+//! The client under everyday conditions, against scripted nodes: hung nodes, reused addresses, slow consumers.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ async fn node_of_read(client: &Client) -> String {
 }
 
 #[tokio::test]
-async fn reads_leave_a_node_that_stands_still_and_return_to_it() {
+async fn reads_avoid_a_hung_node_until_it_recovers() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
     assert_eq!(node_of_read(&client).await, "n1");
@@ -32,7 +32,7 @@ async fn reads_leave_a_node_that_stands_still_and_return_to_it() {
         let begun = Instant::now();
         assert_eq!(node_of_read(&client).await, "n2");
         assert!(begun.elapsed() < Duration::from_millis(1500), "{:?}", begun.elapsed());
-        // The next ones do not try it again.
+        // Later reads avoid the node.
         let asked = fakes[0].reads();
         assert_eq!((node_of_read(&client).await, fakes[0].reads()), ("n2".to_owned(), asked));
         while node_of_read(&client).await != "n1" {
@@ -43,7 +43,7 @@ async fn reads_leave_a_node_that_stands_still_and_return_to_it() {
 }
 
 #[tokio::test]
-async fn a_change_is_never_asked_of_a_second_node_beside_the_first() {
+async fn a_write_is_never_hedged() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([Answer::Late(Duration::from_millis(600))]);
@@ -52,7 +52,7 @@ async fn a_change_is_never_asked_of_a_second_node_beside_the_first() {
 }
 
 #[tokio::test]
-async fn scans_that_are_taken_slowly_hold_up_no_other_call() {
+async fn slowly_consumed_scans_block_no_other_call() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
     let mut scans = Vec::new();
@@ -62,7 +62,7 @@ async fn scans_that_are_taken_slowly_hold_up_no_other_call() {
         scan.next().await.unwrap().unwrap();
         scans.push(scan);
     }
-    // Until the windows of the streams are full.
+    // Let the stream windows fill up.
     tokio::time::sleep(Duration::from_millis(300)).await;
     client.put("t", "k", "v").await.unwrap();
     assert_eq!(node_of_read(&client).await, "n1");
@@ -75,19 +75,20 @@ async fn a_client_never_writes_into_a_cluster_that_took_over_an_address() {
     let address = fakes[0].address.clone();
     let client = connect(&fakes, options()).await;
     client.put("t", "k", "v").await.unwrap();
-    assert_eq!(fakes[0].script.lock().unwrap().meant, ["cluster-1"]);
+    assert_eq!(fakes[0].script.lock().unwrap().cluster_ids, ["cluster-1"]);
     fakes[0].end();
     let other = Fake::start_at(&address);
     lead(std::slice::from_ref(&other), 0, 9, "cluster-2");
     let put = || Txn::new().put("t", "k", "v").idempotent().deadline(Duration::from_millis(600));
-    // The first one is lost with the old connection. A node refuses what is for another cluster; these do not.
+    // The first put is lost with the old connection. Unlike real nodes, scripted ones accept requests for another
+    // cluster.
     let _ = client.txn(put()).await;
     let error = client.txn(put()).await.unwrap_err();
     assert!(matches!(&error, TxnError::NotCommitted(f) if f.reason == "other_cluster"), "{error}");
     assert!(error.to_string().contains("cluster-1") && error.to_string().contains("cluster-2"), "{error}");
-    let meant = other.script.lock().unwrap().meant.clone();
-    assert!(meant.iter().all(|meant| meant == "cluster-1"), "{meant:?}");
-    // Its own cluster is back.
+    let cluster_ids = other.script.lock().unwrap().cluster_ids.clone();
+    assert!(cluster_ids.iter().all(|cluster_ids| cluster_ids == "cluster-1"), "{cluster_ids:?}");
+    // The client's own cluster returns.
     lead(std::slice::from_ref(&other), 0, 10, "cluster-1");
     client.txn(put()).await.unwrap();
 }
@@ -99,7 +100,7 @@ async fn a_topology_file_knows_its_cluster() {
     let fakes = cluster(1);
     let kept = Options { topology_file: Some(file.clone()), ..options() };
     connect(&fakes, kept.clone()).await.put("t", "k", "v").await.unwrap();
-    // As it was written before.
+    // A file in the released format.
     let old = format!(
         r#"{{"format":1,"cluster_id":"cluster-1","nodes":[{{"name":"n1","address":"{}","voter":true}}],"leader":null}}"#,
         fakes[0].address
@@ -117,7 +118,7 @@ async fn a_topology_file_knows_its_cluster() {
 }
 
 #[tokio::test]
-async fn addresses_are_taken_from_a_text_as_it_is_typed() {
+async fn one_string_may_list_several_addresses() {
     let fakes = cluster(2);
     let typed = format!(" HTTP://{}/, {}\n", fakes[0].address, fakes[1].address);
     let client = Client::connect([typed], options()).await.unwrap();
@@ -126,12 +127,12 @@ async fn addresses_are_taken_from_a_text_as_it_is_typed() {
     assert!(matches!(&error, ConnectError::BadEndpoint { what, .. } if what.contains("TLS")), "{error}");
 }
 
-type Told = Arc<Mutex<Vec<(Duration, Waiting)>>>;
+type Reports = Arc<Mutex<Vec<(Duration, Waiting)>>>;
 
-fn teller() -> (Told, impl Fn(&Waiting) + Send + Sync + 'static) {
-    let (told, begun) = (Told::default(), Instant::now());
-    let to = told.clone();
-    (told, move |waiting: &Waiting| to.lock().unwrap().push((begun.elapsed(), waiting.clone())))
+fn recorder() -> (Reports, impl Fn(&Waiting) + Send + Sync + 'static) {
+    let (reports, begun) = (Reports::default(), Instant::now());
+    let to = reports.clone();
+    (reports, move |waiting: &Waiting| to.lock().unwrap().push((begun.elapsed(), waiting.clone())))
 }
 
 #[tokio::test]
@@ -139,12 +140,12 @@ async fn a_client_says_within_3_s_that_no_node_answers_and_why() {
     let mut fakes = cluster(1);
     let address = fakes[0].address.clone();
     fakes[0].end();
-    let (told, tell) = teller();
+    let (reports, report) = recorder();
     let options = Options { deadline: Duration::from_millis(2500), ..options() };
-    let error = Client::connect_and_tell([address.clone()], options, tell).await.unwrap_err().to_string();
-    let told = told.lock().unwrap().clone();
-    let [(after, waiting)] = &told[..] else { panic!("told once: {told:?}") };
-    assert!(*after < Duration::from_secs(3) && waiting.reason == WaitingReason::Unreachable, "{told:?}");
+    let error = Client::connect_and_tell([address.clone()], options, report).await.unwrap_err().to_string();
+    let reports = reports.lock().unwrap().clone();
+    let [(after, waiting)] = &reports[..] else { panic!("expected one report: {reports:?}") };
+    assert!(*after < Duration::from_secs(3) && waiting.reason == WaitingReason::Unreachable, "{reports:?}");
     for text in [&waiting.message, &error] {
         assert!(text.contains(&address) && text.contains("refused"), "{text}");
     }
@@ -159,21 +160,21 @@ async fn a_change_that_waits_for_a_quorum_names_the_nodes_that_are_missing() {
         script.members[1].unreachable = true;
         script.members[2].unreachable = true;
     }
-    let (told, tell) = teller();
-    let client = Client::connect_and_tell([fakes[0].address.clone()], options(), tell).await.unwrap();
+    let (reports, report) = recorder();
+    let client = Client::connect_and_tell([fakes[0].address.clone()], options(), report).await.unwrap();
     fakes[0].answer([Answer::Hang]);
     let error = client.txn(Txn::new().put("t", "k", "v").deadline(Duration::from_millis(2200))).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
-    let told = told.lock().unwrap().clone();
-    assert!(told.len() == 1 && told[0].0 < Duration::from_secs(3), "{told:?}");
-    for text in [&told[0].1.message, &error.to_string()] {
+    let reports = reports.lock().unwrap().clone();
+    assert!(reports.len() == 1 && reports[0].0 < Duration::from_secs(3), "{reports:?}");
+    for text in [&reports[0].1.message, &error.to_string()] {
         assert!(text.contains("no quorum") && text.contains("n2") && text.contains(&fakes[2].address), "{text}");
     }
 }
 
-/// Programs that are not async call a client with a runtime for each call.
+/// Synchronous programs often create a runtime per call.
 #[test]
-fn a_client_outlives_the_runtime_that_it_was_made_in() {
+fn a_client_outlives_the_runtime_that_created_it() {
     let fakes = cluster(1);
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let client = runtime().block_on(connect(&fakes, options()));
@@ -184,7 +185,7 @@ fn a_client_outlives_the_runtime_that_it_was_made_in() {
 }
 
 #[tokio::test]
-async fn no_limit_is_a_time_as_any_other() {
+async fn the_maximum_duration_is_a_valid_timeout() {
     let fakes = cluster(2);
     let (deadline, attempt_timeout, connect_timeout) = (Duration::MAX, Duration::MAX, Duration::MAX);
     let client = connect(&fakes, Options { deadline, attempt_timeout, connect_timeout, ..options() }).await;
@@ -196,9 +197,9 @@ async fn no_limit_is_a_time_as_any_other() {
     assert!(client.scan("t", ScanOptions::default()).await.unwrap().next().await.unwrap().is_ok());
 }
 
-/// As behind the port of a container, or a tunnel: the nodes know each other by addresses that the client cannot reach.
+/// As with containers or tunnels: the nodes advertise addresses that the client cannot reach.
 #[tokio::test]
-async fn a_cluster_whose_own_addresses_lead_nowhere_is_used_by_those_that_were_given() {
+async fn the_given_addresses_are_used_if_the_advertised_ones_are_unreachable() {
     let fakes = cluster(3);
     let mut gone = cluster(3);
     let inside: Vec<String> = gone.iter().map(|fake| fake.address.clone()).collect();
@@ -233,12 +234,12 @@ async fn the_topology_file_has_the_new_addresses_once_the_client_is_connected() 
 }
 
 #[tokio::test]
-async fn reads_pass_over_a_node_that_does_not_work_or_lags_unless_it_alone_is_named() {
+async fn reads_avoid_a_failed_or_lagging_node_unless_it_is_the_only_endpoint() {
     let fakes = cluster(3);
     let old = ReadPoint { age_micros: 10_000_000, ..ReadPoint::default() };
     for (named, asked) in [(&fakes[..], "n2"), (&fakes[..1], "n1")] {
         let client = connect(named, options()).await;
-        client.leave_if_behind(&fakes[0].address, Some(&old));
+        client.avoid_if_lagging(&fakes[0].address, Some(&old));
         assert_eq!(node_of_read(&client).await, asked);
     }
     fakes[0].script.lock().unwrap().status.working = Some(false);

@@ -1,4 +1,4 @@
-//! Connections to nodes: made when first needed, kept, and dropped when they proved bad.
+//! The connection pool. Connections open on first use, and are evicted when they fail.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -18,16 +18,17 @@ use tonic::codegen::Service;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::retry::Refusal;
+use crate::retry::AttemptError;
 
-/// Pings on a connection find a node that hangs or is cut off; a node under full load still answers in this time.
+/// The interval and timeout of the pings that detect a hung or partitioned node. A fully loaded node still responds in
+/// time.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// So that a value of megabytes does not wait for window updates. Also what a scan that is taken slowly holds in memory.
+/// Large enough that big values do not wait for window updates. Also the memory that a slowly consumed scan holds.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The most that there may be. What a stream has received and the application has not taken counts against it: a smaller one
-/// would let a few slow scans hold up every other answer. The peer gets new room when half of it is used up.
+/// The maximum of HTTP/2. Unconsumed stream data counts against this window, so with a smaller one a few slow scans
+/// would block all other responses. The window is replenished when half of it is used.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// So many scans share a connection with the other calls. Further ones get connections of their own.
+/// How many scans may share a connection with other calls. Each further scan gets its own connection.
 const SHARED_SCANS: usize = 64;
 const _: () = assert!(SHARED_SCANS as u32 * STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES / 2);
 
@@ -40,14 +41,14 @@ struct Slot {
 
 /// One connection to one node.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct Connection {
     pub address: String,
     channel: Channel,
     slot: Arc<Slot>,
     cluster: Option<MetadataValue<Ascii>>,
 }
 
-/// A scan that runs; to be kept as long as it does.
+/// Counts a scan towards [`SHARED_SCANS`] until it is dropped.
 #[derive(Debug)]
 pub(crate) struct RunningScan {
     _shares: Option<Arc<()>>,
@@ -57,7 +58,7 @@ fn kv(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-impl Node {
+impl Connection {
     pub fn kv(&self) -> KvClient<Channel> {
         kv(self.channel.clone())
     }
@@ -72,19 +73,18 @@ impl Node {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// The message as a request to this client's cluster and no other, if that is known.
-    pub fn ours<T>(&self, message: T) -> Request<T> {
-        named(message, self.cluster.as_ref())
+    /// Wraps a message in a request that names this client's cluster, once the cluster is known.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        request_to(message, self.cluster.as_ref())
     }
 }
 
-/// Whether the task behind a connection is gone, with the runtime in which it was made: programs that are not async use one for
-/// each call.
+/// Whether the runtime that drove a connection has shut down. Synchronous programs often create a runtime per call.
 fn has_lost_its_runtime(mut channel: Channel) -> bool {
     poll_fn(|context| channel.poll_ready(context)).now_or_never().is_some_and(|ready| ready.is_err())
 }
 
-fn named<T>(message: T, cluster: Option<&MetadataValue<Ascii>>) -> Request<T> {
+fn request_to<T>(message: T, cluster: Option<&MetadataValue<Ascii>>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(cluster) = cluster {
         request.metadata_mut().insert(CLUSTER_METADATA, cluster.clone());
@@ -94,7 +94,7 @@ fn named<T>(message: T, cluster: Option<&MetadataValue<Ascii>>) -> Request<T> {
 
 /// The connections of a client, by address.
 #[derive(Debug)]
-pub(crate) struct Nodes {
+pub(crate) struct Pool {
     connect_timeout: Duration,
     per_node: usize,
     next: AtomicUsize,
@@ -102,33 +102,33 @@ pub(crate) struct Nodes {
     cluster: OnceLock<MetadataValue<Ascii>>,
 }
 
-impl Nodes {
+impl Pool {
     /// # Panics
     /// If `per_node` is 0.
-    pub fn new(connect_timeout: Duration, per_node: usize) -> Nodes {
+    pub fn new(connect_timeout: Duration, per_node: usize) -> Pool {
         assert!(per_node > 0, "a node needs at least one connection");
         let (next, open, cluster) = (AtomicUsize::new(0), Mutex::default(), OnceLock::new());
-        Nodes { connect_timeout, per_node, next, open, cluster }
+        Pool { connect_timeout, per_node, next, open, cluster }
     }
 
-    /// From here on each request says that it is for this cluster. Only the first one that is named counts.
-    pub fn belong_to(&self, cluster_id: &str) {
+    /// Names this cluster in all later requests. Only the first call has an effect.
+    pub fn bind_to(&self, cluster_id: &str) {
         if let Ok(value) = cluster_id.parse() {
             let _ = self.cluster.set(value);
         }
     }
 
-    /// A connection to the node at this address (HOST:PORT). Callers that wait for the same connection share one attempt.
-    pub async fn connect(&self, address: &str) -> Result<Node, Refusal> {
+    /// Returns a connection to HOST:PORT. Concurrent callers share one connection attempt.
+    pub async fn connect(&self, address: &str) -> Result<Connection, AttemptError> {
         let node = self.connect_once(address).await?;
         if !has_lost_its_runtime(node.channel.clone()) {
             return Ok(node);
         }
-        self.forget(&node);
+        self.evict(&node);
         self.connect_once(address).await
     }
 
-    async fn connect_once(&self, address: &str) -> Result<Node, Refusal> {
+    async fn connect_once(&self, address: &str) -> Result<Connection, AttemptError> {
         let slot = {
             let mut open = self.open.lock().expect("no panic while held");
             let slots = open.entry(address.to_owned()).or_default();
@@ -136,39 +136,39 @@ impl Nodes {
             slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].clone()
         };
         let channel = slot.channel.get_or_try_init(|| self.dial(address)).await?.clone();
-        Ok(Node { address: address.to_owned(), channel, slot, cluster: self.cluster.get().cloned() })
+        Ok(Connection { address: address.to_owned(), channel, slot, cluster: self.cluster.get().cloned() })
     }
 
-    /// Whether there is a connection to another node than this one.
+    /// Whether any other node is connected.
     pub fn has_other_than(&self, address: &str) -> bool {
         let open = self.open.lock().expect("no panic while held");
         open.iter().any(|(other, slots)| other != address && slots.iter().any(|slot| slot.channel.initialized()))
     }
 
-    /// A connection for a scan, which is taken as slowly as may be.
-    pub async fn for_scan(&self, node: &Node) -> Result<(KvClient<Channel>, RunningScan), Refusal> {
+    /// Returns a connection for a scan, which the application may consume arbitrarily slowly.
+    pub async fn for_scan(&self, node: &Connection) -> Result<(KvClient<Channel>, RunningScan), AttemptError> {
         let shares = node.slot.scans.clone();
-        // The slot's own, and this one.
+        // The count includes the slot's own reference and this scan's.
         if Arc::strong_count(&shares) <= 1 + SHARED_SCANS {
             return Ok((node.kv(), RunningScan { _shares: Some(shares) }));
         }
         Ok((kv(self.dial(&node.address).await?), RunningScan { _shares: None }))
     }
 
-    /// A client on a connection that no other call shares: for a stream that is taken as slowly as may be. It ends with its last
-    /// stream.
-    pub async fn connect_apart(&self, address: &str) -> Result<WatchClient<Channel>, Refusal> {
+    /// Opens a dedicated connection for a watch, which the application may consume arbitrarily slowly. It closes with
+    /// the stream.
+    pub async fn for_watch(&self, address: &str) -> Result<WatchClient<Channel>, AttemptError> {
         Ok(WatchClient::new(self.dial(address).await?).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// As [`Node::ours`].
-    pub fn ours<T>(&self, message: T) -> Request<T> {
-        named(message, self.cluster.get())
+    /// As [`Connection::request`].
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        request_to(message, self.cluster.get())
     }
 
-    async fn dial(&self, address: &str) -> Result<Channel, Refusal> {
+    async fn dial(&self, address: &str) -> Result<Channel, AttemptError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|e| Refusal::unreachable(address, &e))?
+            .map_err(|e| AttemptError::unreachable(address, &e))?
             .connect_timeout(self.connect_timeout)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
@@ -176,12 +176,20 @@ impl Nodes {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        // Connected here and not at the first call: so a failure is known to be one in which nothing was sent.
-        endpoint.connect().await.map_err(|e| Refusal::unreachable(address, &e))
+        // Connect eagerly, so that a connection failure proves that nothing was sent.
+        endpoint.connect().await.map_err(|e| AttemptError::unreachable(address, &e))
     }
 
-    /// Forgets a connection that proved bad; one that was made since is kept.
-    pub fn forget(&self, node: &Node) {
+    /// Evicts the connection if `error` shows that it is broken, and returns `error`.
+    pub fn evict_if_broken(&self, node: &Connection, error: AttemptError) -> AttemptError {
+        if error.broken {
+            self.evict(node);
+        }
+        error
+    }
+
+    /// Evicts a failed connection, unless a new one has already replaced it.
+    pub fn evict(&self, node: &Connection) {
         let mut open = self.open.lock().expect("no panic while held");
         if let Some(slots) = open.get_mut(&node.address) {
             for slot in slots.iter_mut().filter(|slot| Arc::ptr_eq(slot, &node.slot)) {

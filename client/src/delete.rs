@@ -1,19 +1,20 @@
-//! Deleting a range of any size: in parts, each a transaction of its own, so that others need not wait for it.
+//! Deletes a large range in parts, one transaction each, so that other writers are not blocked.
 //!
-//! A part is sent again only within a session. Otherwise a late copy could delete what was written after the delete had ended.
+//! A part is retried only within a session. Without one, a delayed copy could delete keys written after the delete
+//! ended.
 
-use calamus_proto::v1::operation_result::Kind;
 use calamus_proto::v1::{Range, SplitRequest, SplitResponse};
 use tonic::Code;
 
 use crate::client::Client;
-use crate::connections::Node;
-use crate::outcome::TxnError;
+use crate::connections::Connection;
+use crate::outcome::{OpResult, TxnError, nonzero};
 use crate::session::Session;
 use crate::txn::Txn;
 
-/// A delete of a range, in parts. Made by [`Client::delete_range`]; deletes nothing before it is asked for a part.
+/// A range delete in progress. Created by [`crate::Tree::delete_range`].
 #[derive(Clone, Debug)]
+#[must_use = "nothing is deleted until `finish` or `next_part` is awaited"]
 pub struct RangeDelete {
     client: Client,
     tree: String,
@@ -21,56 +22,37 @@ pub struct RangeDelete {
     session: Option<Session>,
     deleted: u64,
     parts: u32,
-    txn_id: u64,
+    txn_id: Option<u64>,
     attempts: u32,
     unknown_attempts: u32,
 }
 
 impl Client {
-    /// Deletes all keys of a range, however many, while others write: see [`crate::range`].
-    ///
-    /// It goes in transactions of some 10 ms each, from the lowest key on. So it is not atomic: others see the range shrink, and
-    /// what they write into it meanwhile may go too. [`Txn::delete_range`] deletes a range at once, and all others wait.
-    ///
-    /// ```no_run
-    /// # async fn example(client: calamus_client::Client) -> Result<(), calamus_client::TxnError> {
-    /// let deleted = client.delete_range("visits", calamus_client::range::prefix("2019-")).finish().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
+    #[doc(hidden)]
     pub fn delete_range(&self, tree: impl Into<String>, range: Range) -> RangeDelete {
-        let (client, tree) = (self.clone(), tree.into());
-        let (deleted, parts, txn_id, attempts, unknown_attempts) = (0, 0, 0, 0, 0);
-        RangeDelete {
-            client,
-            tree,
-            rest: Some(range),
-            session: None,
-            deleted,
-            parts,
-            txn_id,
-            attempts,
-            unknown_attempts,
-        }
+        let (client, tree, rest) = (self.clone(), tree.into(), Some(range));
+        let (deleted, parts, attempts, unknown_attempts) = (0, 0, 0, 0);
+        RangeDelete { client, tree, rest, session: None, deleted, parts, txn_id: None, attempts, unknown_attempts }
     }
 }
 
 impl RangeDelete {
-    /// Deletes the next part. `false` if there was nothing left to do. The deadline of a call holds for each part.
+    /// Deletes the next part, or returns `false` if no part remains. The client's deadline applies to each part
+    /// separately.
     ///
     /// # Errors
-    /// As [`Client::txn`]. Called again, it retries the same part; so does a new delete of [`Self::rest`].
+    /// As [`Client::txn`]. The next call retries the same part.
     pub async fn next_part(&mut self) -> Result<bool, TxnError> {
         let Some(range) = self.rest.clone() else { return Ok(false) };
         let mut reopen = false;
         if let Some(session) = self.session.as_ref().filter(|session| !session.unanswered().is_empty()) {
-            // The last part ended unknown. Once its session is closed, no copy of it runs.
+            // The outcome of the last part is unknown. Closing its session ensures that no copy of it runs later.
             session.close().await?;
             (self.session, reopen) = (None, true);
         }
         let SplitResponse { first, rest } = self.split(range.clone()).await?;
         if (self.parts == 0 || reopen) && rest.is_some() && self.session.is_none() {
-            // A cluster that is short of space opens no session, and needs the delete all the more.
+            // A cluster that is low on space rejects new sessions, but needs the delete all the more.
             self.session = self.client.session().await.ok();
         }
         let part = Txn::new().delete_range(&self.tree, first.unwrap_or(range));
@@ -81,62 +63,62 @@ impl RangeDelete {
         self.parts += 1;
         self.attempts += done.attempts;
         self.unknown_attempts += done.unknown_attempts;
-        self.txn_id = self.txn_id.max(done.txn_id);
-        if let Some(Kind::DeleteRange(result)) = done.results.into_iter().next().and_then(|result| result.kind) {
-            self.deleted += result.deleted;
+        self.txn_id = self.txn_id.max(nonzero(done.txn_id));
+        if let Some(OpResult::DeleteRange { deleted }) = done.result(0) {
+            self.deleted += deleted;
         }
         self.rest = rest;
         if let Some(session) = self.session.take_if(|_| self.rest.is_none()) {
-            // One that cannot be closed expires.
+            // If closing fails, the session expires.
             let _ = session.close().await;
         }
         Ok(true)
     }
 
     async fn split(&self, range: Range) -> Result<SplitResponse, TxnError> {
-        let call = |node: Node, _| {
+        let call = |node: Connection, _| {
             let request = SplitRequest { tree: self.tree.clone(), range: Some(range.clone()) };
             async move {
-                match node.ranges().split(node.ours(request)).await {
-                    // A node of version 0.1.0: the range goes at once.
+                match node.ranges().split(node.request(request)).await {
+                    // A node of version 0.1.0 cannot split, so the whole range becomes one part.
                     Err(status) if status.code() == Code::Unimplemented => Ok(SplitResponse::default()),
                     answer => answer.map(tonic::Response::into_inner),
                 }
             }
         };
-        self.client.read_patiently(call).await.map_err(|error| TxnError::NotCommitted(error.0))
+        self.client.read_unhedged(call).await.map_err(|error| TxnError::NotCommitted(error.0))
     }
 
-    /// Deletes all that is left. Returns how many keys were deleted, by all parts.
+    /// Deletes the remaining parts, and returns the total number of deleted keys.
     ///
     /// # Errors
-    /// As [`Self::next_part`]. What is deleted by then stays deleted.
+    /// As [`Self::next_part`]. Parts that have committed stay deleted.
     pub async fn finish(mut self) -> Result<u64, TxnError> {
         while self.next_part().await? {}
         Ok(self.deleted)
     }
 
-    /// What is left of the range; `None` when the delete is done.
-    pub fn rest(&self) -> Option<&Range> {
-        self.rest.as_ref()
+    /// The key at which the next part starts (empty for the start of the range); `None` when the delete is complete.
+    pub fn next_key(&self) -> Option<&[u8]> {
+        self.rest.as_ref().map(|rest| &rest.start[..])
     }
 
-    /// How many keys are deleted. Those of an attempt whose outcome stayed unknown are not counted.
+    /// The number of keys deleted so far, excluding attempts whose outcome is unknown.
     pub fn deleted(&self) -> u64 {
         self.deleted
     }
 
-    /// How many transactions were committed for it.
+    /// The number of committed parts.
     pub fn parts(&self) -> u32 {
         self.parts
     }
 
-    /// The last transaction that deleted anything; 0 if none did.
-    pub fn txn_id(&self) -> u64 {
+    /// The last transaction that deleted any keys.
+    pub fn txn_id(&self) -> Option<u64> {
         self.txn_id
     }
 
-    /// How often a transaction was sent, and how many of these attempts ended unknown.
+    /// The total number of attempts, and how many of them had an unknown outcome.
     pub fn attempts(&self) -> (u32, u32) {
         (self.attempts, self.unknown_attempts)
     }

@@ -1,7 +1,7 @@
-//! Asks the nodes which there are and who leads, and keeps what they say.
+//! Discovers the members and the leader by probing nodes.
 //!
-//! What nodes say is believed over what the topology file says, a higher term over a lower one; but the file says which cluster
-//! this is. Many callers that lost the leader at once share one round of questions.
+//! A node's response overrides the topology file, and a higher term overrides a lower one. The exception is the cluster
+//! id, for which the file is authoritative. Calls that lose the leader at the same time share one round of probes.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,51 +15,52 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::client::{Options, ReadFrom};
-use crate::endpoint::{Endpoint, EndpointError};
-use crate::routing::{Known, Left, Purpose};
+use crate::connections::Pool;
 use crate::dns;
-use crate::connections::Nodes;
-use crate::retry::Refusal;
+use crate::endpoint::{Endpoint, EndpointError};
+use crate::retry::AttemptError;
+use crate::routing::{Avoided, Purpose, Routing};
 use crate::topology::{KnownNode, Topology, TopologyError};
-use crate::waiting::Waits;
-use crate::watch::Beginnings;
+use crate::waiting::Diagnostics;
+use crate::watch::StartingWatches;
 
-/// How long a node may take to say who leads.
+/// The time limit for a node to report its own status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node may take to ask all others.
+/// The time limit for a node to collect the status of all members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a new client waits for the list of members: one that stands still holds it up. The list comes later then.
-const MEMBERS_PATIENCE: Duration = Duration::from_millis(300);
+/// How long a new client waits for the member list, which a hung member delays. After that the list loads in the
+/// background.
+const MEMBERS_GRACE: Duration = Duration::from_millis(300);
 /// How long a new client waits for the other given addresses once one has answered.
-const SEEDS_PATIENCE: Duration = Duration::from_millis(100);
-/// How old the knowledge of who leads may get while nothing fails (after a transfer the old leader forwards: slower, not wrong).
+const SEEDS_GRACE: Duration = Duration::from_millis(100);
+/// How often a busy client checks who leads. A stale leader only costs latency, because it forwards calls.
 const FRESH_FOR: Duration = Duration::from_secs(5);
-/// How long a new client looks for the cluster of its topology file while another one answers.
-const STRANGERS_PATIENCE: Duration = Duration::from_secs(2);
-/// So many reads of a client may be asked of a second node at a time: a slow cluster must not get all reads twice.
-const SECOND_READS: usize = 8;
+/// How long a new client searches for its topology file's cluster while another cluster responds.
+const FOREIGN_GRACE: Duration = Duration::from_secs(2);
+/// Limits concurrent hedged reads, so that a slow cluster does not receive every read twice.
+const MAX_HEDGED_READS: usize = 8;
 
 /// Why a client could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// No address was given, and the topology file knows none.
+    /// No address was given, and no topology file lists one.
     #[error("no address of a node was given, and there is no topology file that names one")]
     NoEndpoints,
     /// An address is malformed.
     #[error("`{endpoint}` is not HOST:PORT: {what}; an example: 127.0.0.1:7001")]
     BadEndpoint {
-        /// What was given.
+        /// The address as given.
         endpoint: String,
         /// What is wrong with it.
         what: &'static str,
     },
-    /// The topology file is damaged, and no address was given; or it is of another cluster than the nodes that answer.
+    /// The topology file belongs to another cluster, or it is damaged and no address was given.
     #[error(transparent)]
     Topology(#[from] TopologyError),
     /// None of the nodes answered in time.
     #[error("no node answered within {} ms: {}", waited.as_millis(), tried.join("; "))]
     Unreachable {
-        /// How long was waited.
+        /// How long the client tried.
         waited: Duration,
         /// For each address, why it did not answer.
         tried: Vec<String>,
@@ -74,19 +75,23 @@ impl From<EndpointError> for ConnectError {
 
 #[derive(Debug)]
 pub(crate) struct Discovery {
-    pub nodes: Nodes,
-    pub waits: Waits,
-    pub beginnings: Arc<Beginnings>,
-    pub second_reads: Semaphore,
+    pub pool: Pool,
+    pub diagnostics: Diagnostics,
+    pub starting_watches: Arc<StartingWatches>,
+    pub hedged_reads: Semaphore,
     file: Option<PathBuf>,
-    known: Mutex<Known>,
+    routing: Mutex<Routing>,
     refreshing: tokio::sync::Mutex<()>,
     saving: tokio::sync::Mutex<()>,
 }
 
 impl Discovery {
-    /// Finds the cluster from any one address that answers.
-    pub async fn start(seeds: Vec<String>, options: &Options, waits: Waits) -> Result<Arc<Discovery>, ConnectError> {
+    /// Finds the cluster. One reachable address is enough.
+    pub async fn start(
+        seeds: Vec<String>,
+        options: &Options,
+        diagnostics: Diagnostics,
+    ) -> Result<Arc<Discovery>, ConnectError> {
         let lists = seeds.iter().map(|seed| Endpoint::list(seed)).collect::<Result<Vec<_>, _>>()?;
         let seeds: Vec<String> = lists.into_iter().flatten().map(String::from).collect();
         let topology = match options.topology_file.as_deref().map(Topology::load) {
@@ -102,17 +107,17 @@ impl Discovery {
             return Err(ConnectError::NoEndpoints);
         }
         let discovery = Arc::new(Discovery {
-            nodes: Nodes::new(options.connect_timeout, options.connections_per_node),
-            waits,
-            beginnings: Arc::default(),
-            second_reads: Semaphore::new(SECOND_READS),
+            pool: Pool::new(options.connect_timeout, options.connections_per_node),
+            diagnostics,
+            starting_watches: Arc::default(),
+            hedged_reads: Semaphore::new(MAX_HEDGED_READS),
             file: options.topology_file.clone(),
-            known: Mutex::new(Known::new(seeds, topology)),
+            routing: Mutex::new(Routing::new(seeds, topology)),
             refreshing: tokio::sync::Mutex::new(()),
             saving: tokio::sync::Mutex::new(()),
         });
-        discovery.told(discovery.find(options)).await?;
-        discovery.keep_known();
+        discovery.with_diagnosis(discovery.find(options)).await?;
+        discovery.refresh_while_idle();
         Ok(discovery)
     }
 
@@ -124,10 +129,10 @@ impl Discovery {
                 Some(silent) => silent,
                 None => self.refresh().await,
             };
-            if self.known().confirmed {
+            if self.routing().confirmed {
                 return Ok(());
             }
-            if let Some(error) = self.file_of_another_cluster(begun) {
+            if let Some(error) = self.check_file_cluster(begun) {
                 return Err(error.into());
             }
             let wait = options.backoff.wait(failures, &mut rng);
@@ -139,11 +144,14 @@ impl Discovery {
         unreachable!("the loop only ends by returning")
     }
 
-    /// Decides which cluster this is where several addresses are given and no file says it: that of most of them, or else of
-    /// the first. It must not depend on which node is fastest. Calls leave the nodes that do not work. If none answers, returns why.
+    /// Probes all given addresses, if there are several, and avoids the unhealthy nodes. Returns the errors if no node
+    /// responds.
+    ///
+    /// Without a topology file this also chooses the cluster: the one that most addresses belong to, with the earliest
+    /// address breaking a tie. The choice must not depend on which node responds first.
     async fn survey(self: &Arc<Self>) -> Option<Vec<String>> {
-        let addresses = self.known().addresses(true);
-        if self.known().seeds().len() < 2 {
+        let addresses = self.routing().addresses(true);
+        if self.routing().seeds.len() < 2 {
             return None;
         }
         let mut probes: FuturesUnordered<_> = addresses.iter().map(|address| self.probe(address.clone())).collect();
@@ -151,7 +159,7 @@ impl Discovery {
         while let Ok(Some((address, answer))) = timeout_at(end, probes.next()).await {
             match answer {
                 Ok(status) => {
-                    end = end.min(Instant::now() + SEEDS_PATIENCE);
+                    end = end.min(Instant::now() + SEEDS_GRACE);
                     answers.push((address, status));
                 }
                 Err(why) => silent.push(format!("{address}: {why}")),
@@ -170,93 +178,87 @@ impl Discovery {
             let works = status.working != Some(false) && !status.leader_address.is_empty();
             match self.learn(&address, status) {
                 Ok(_) if works => {}
-                Ok(_) => self.leave(&address, Left::ByReads),
-                Err(why) => tracing::warn!(address, why, "an address is left aside"),
+                Ok(_) => self.avoid(&address, Avoided::ByReads),
+                Err(why) => tracing::warn!(address, why, "ignoring an address"),
             }
         }
         None
     }
 
     async fn look_up_names(&self) {
-        let seeds = self.known().seeds().to_vec();
-        let found = dns::behind(&seeds).await;
-        self.known().take_behind_names(found);
+        let seeds = self.routing().seeds.clone();
+        let found = dns::expand(&seeds).await;
+        self.routing().resolved = found;
     }
 
-    fn file_of_another_cluster(&self, begun: Instant) -> Option<TopologyError> {
-        let known = self.known();
-        let strangers = known.strangers()?;
-        if !known.only_strangers() && begun.elapsed() < STRANGERS_PATIENCE {
+    fn check_file_cluster(&self, begun: Instant) -> Option<TopologyError> {
+        let routing = self.routing();
+        let foreign = routing.foreign()?;
+        if !routing.only_foreign() && begun.elapsed() < FOREIGN_GRACE {
             return None;
         }
         let what = format!(
-            "it is of cluster {}, of which no node answers, and {strangers}; nothing was sent there; remove the file if you mean \
-             that cluster",
-            known.topology.cluster_id
+            "it belongs to cluster {}, which does not answer, and {foreign}; nothing was sent there; remove the file if you \
+             mean that cluster",
+            routing.topology.cluster_id
         );
         Some(TopologyError::Malformed { path: self.file.clone().unwrap_or_default(), what })
     }
 
-    pub fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no panic while held")
+    pub fn routing(&self) -> MutexGuard<'_, Routing> {
+        self.routing.lock().expect("no panic while held")
     }
 
-    /// What is known now.
     pub fn topology(&self) -> Topology {
-        self.known().topology.clone()
+        self.routing().topology.clone()
     }
 
-    /// The address to ask next; `failed` is the one that just failed.
+    /// Picks the address for the next attempt. `failed` is the address that just failed.
     ///
     /// # Errors
-    /// If every address that is known belongs to another cluster by now.
-    pub fn pick(&self, from: ReadFrom, failed: Option<&str>, purpose: Purpose) -> Result<String, Refusal> {
-        let mut known = self.known();
-        known.pick(from, failed, purpose).ok_or_else(|| Refusal::only_strangers(strange(&known)))
+    /// If every known address now belongs to another cluster.
+    pub fn pick(&self, from: ReadFrom, failed: Option<&str>, purpose: Purpose) -> Result<String, AttemptError> {
+        let mut routing = self.routing();
+        routing.pick(from, failed, purpose).ok_or_else(|| AttemptError::only_foreign(only_foreign_message(&routing)))
     }
 
-    /// Takes note that a node failed. One that could not even be connected to is left until it answers again.
+    /// Records a failure. Reads avoid the node until it recovers; if it is unreachable, writes do too.
     pub fn failed(self: &Arc<Self>, address: &str, unreachable: bool) {
-        self.known().failed(address);
-        self.leave(address, if unreachable { Left::ByAll } else { Left::ByReads });
+        self.routing().failed(address);
+        self.avoid(address, if unreachable { Avoided::ByAll } else { Avoided::ByReads });
     }
 
-    /// Takes note of whom a node named as the leader while it refused something.
+    /// Records the leader that a node named in an error.
     pub fn hint(&self, leader: &str) {
         match leader.parse::<Endpoint>() {
-            Ok(leader) => self.known().topology.leader = Some(leader.into()),
-            Err(error) => tracing::warn!(%error, "a node named a leader that is no address"),
+            Ok(leader) => self.routing().topology.leader = Some(leader.into()),
+            Err(error) => tracing::warn!(%error, "a node sent a malformed leader address"),
         }
     }
 
-    /// Begins a round of questions in the background if the last one is long ago.
+    /// Starts a background refresh if the last one is old.
     pub fn keep_fresh(self: &Arc<Self>) {
-        let stale = {
-            let mut known = self.known();
-            let stale = known.asked.elapsed() >= FRESH_FOR;
-            if stale {
-                known.asked = Instant::now();
-            }
-            stale
-        };
-        if stale {
+        let mut routing = self.routing();
+        if routing.refreshed_at.elapsed() >= FRESH_FOR {
+            routing.refreshed_at = Instant::now();
+            drop(routing);
             let discovery = self.clone();
             tokio::spawn(async move { discovery.refresh().await });
         }
     }
 
-    /// Asks all known nodes who leads, until one says it. Returns why those did not answer that did not. A caller that waited
-    /// while another one's round ran takes that round's result.
+    /// Probes all known nodes until one names the leader, and returns the errors of the failed probes. A caller that
+    /// arrives during a round waits for it instead of starting another.
     pub async fn refresh(self: &Arc<Self>) -> Vec<String> {
-        let before = self.known().rounds;
+        let before = self.routing().rounds;
         let _one_at_a_time = self.refreshing.lock().await;
         let addresses = {
-            let mut known = self.known();
-            if known.rounds != before {
+            let mut routing = self.routing();
+            if routing.rounds != before {
                 return Vec::new();
             }
-            known.asked = Instant::now();
-            known.addresses(false)
+            routing.refreshed_at = Instant::now();
+            routing.addresses(false)
         };
         let mut probes: FuturesUnordered<_> = addresses.into_iter().map(|address| self.probe(address)).collect();
         let mut tried = Vec::new();
@@ -268,7 +270,7 @@ impl Discovery {
                     leader_found = names_leader;
                 }
                 Err(why) => {
-                    tracing::debug!(address, why, "a node did not say who leads");
+                    tracing::debug!(address, why, "a probe failed");
                     tried.push(format!("{address}: {why}"));
                 }
             }
@@ -278,9 +280,9 @@ impl Discovery {
         }
         drop(probes);
         let members_known = {
-            let mut known = self.known();
-            known.rounds += 1;
-            known.members_known
+            let mut routing = self.routing();
+            routing.rounds += 1;
+            routing.members_known
         };
         if answered.is_none() {
             self.look_up_names().await;
@@ -288,57 +290,59 @@ impl Discovery {
         if let Some(address) = answered {
             let discovery = self.clone();
             let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
-            // They are needed before anything is returned only if none are known; and a file is to be made that has them.
+            // Wait for the member list only if the client has none. Wait longer if the topology file needs it.
             if !members_known {
-                let patience = if self.file.is_some() { MEMBERS_TIMEOUT } else { MEMBERS_PATIENCE };
-                let _ = timeout(patience, learning).await;
+                let limit = if self.file.is_some() { MEMBERS_TIMEOUT } else { MEMBERS_GRACE };
+                let _ = timeout(limit, learning).await;
             }
         }
         tried
     }
 
-    /// Asks a node for its status; or why it did not say it, in a few words.
+    /// Returns a node's status, or a short explanation of the failure.
     pub async fn probe(&self, address: String) -> (String, Result<NodeStatus, String>) {
         let result = match self.status(&address, false, PROBE_TIMEOUT).await {
             Ok(StatusResponse { node: Some(status), .. }) => Ok(status),
             Ok(_) => Err("its status is empty".to_owned()),
-            Err(refusal) => Err(refusal.cause),
+            Err(error) => Err(error.cause),
         };
         (address, result)
     }
 
-    /// The status that a node gives. Asked of whatever cluster it is: this is how its id is learnt.
-    pub async fn status(&self, address: &str, all_nodes: bool, limit: Duration) -> Result<StatusResponse, Refusal> {
+    /// Requests a node's status. The request names no cluster, because this is how the client learns the cluster id.
+    pub async fn status(
+        &self,
+        address: &str,
+        all_nodes: bool,
+        limit: Duration,
+    ) -> Result<StatusResponse, AttemptError> {
         let end = Instant::now() + limit;
-        let node = match timeout_at(end, self.nodes.connect(address)).await {
+        let node = match timeout_at(end, self.pool.connect(address)).await {
             Ok(node) => node?,
-            Err(elapsed) => return Err(Refusal::unreachable(address, &elapsed)),
+            Err(elapsed) => return Err(AttemptError::unreachable(address, &elapsed)),
         };
-        let refusal = match timeout_at(end, node.cluster().status(StatusRequest { all_nodes })).await {
+        let error = match timeout_at(end, node.cluster().status(StatusRequest { all_nodes })).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
-            Ok(Err(status)) => Refusal::of(&status, address),
-            // Another connection may lead to another node: behind a balancer, or a name with several addresses.
-            Err(_) => Refusal::silent(address, limit),
+            Ok(Err(status)) => AttemptError::of(&status, address),
+            // A new connection may reach another node, through a load balancer or a name with several addresses.
+            Err(_) => AttemptError::silent(address, limit),
         };
-        if refusal.broken {
-            self.nodes.forget(&node);
-        }
-        Err(refusal)
+        Err(self.pool.evict_if_broken(&node, error))
     }
 
-    /// Takes what a node said of itself; whether it named a leader that is to be believed.
+    /// Records a node's status. Returns whether it named a credible leader.
     pub fn learn(&self, address: &str, status: NodeStatus) -> Result<bool, String> {
-        let mut known = self.known();
-        let learnt = known.learn(address, status);
-        if known.confirmed {
-            self.nodes.belong_to(&known.topology.cluster_id);
+        let mut routing = self.routing();
+        let learnt = routing.learn(address, status);
+        if routing.confirmed {
+            self.pool.bind_to(&routing.topology.cluster_id);
         }
         learnt
     }
 
-    /// Asks a node for all members, and keeps them (in the file too).
+    /// Fetches the member list from a node, and saves it.
     async fn learn_members(&self, address: &str) {
-        let ours = self.known().topology.cluster_id.clone();
+        let ours = self.routing().topology.cluster_id.clone();
         let members = match self.status(address, true, MEMBERS_TIMEOUT).await {
             Ok(StatusResponse { node: Some(node), members, .. }) if node.cluster_id == ours => members,
             _ => return,
@@ -353,13 +357,13 @@ impl Discovery {
         }
         nodes.sort();
         {
-            let mut known = self.known();
-            (known.topology.nodes, known.members_known) = (nodes, true);
+            let mut routing = self.routing();
+            (routing.topology.nodes, routing.members_known) = (nodes, true);
         }
         self.save().await;
     }
 
-    /// Replaces the topology file if it says something else. A failure is told, and changes nothing else: it is a hint.
+    /// Updates the topology file if it differs. A failure is only logged, because the file is just a hint.
     async fn save(&self) {
         let Some(path) = self.file.clone() else { return };
         let _one_at_a_time = self.saving.lock().await;
@@ -369,17 +373,17 @@ impl Discovery {
             _ => topology.save(&path),
         });
         if let Ok(Err(error)) = saved.await {
-            tracing::warn!(%error, "the topology is not kept");
+            tracing::warn!(%error, "cannot save the topology file");
         }
     }
 }
 
-/// Why nothing can be sent, and what to do.
-pub(crate) fn strange(known: &Known) -> String {
+/// The error message for a client whose addresses all belong to other clusters.
+pub(crate) fn only_foreign_message(routing: &Routing) -> String {
     format!(
-        "this client is of cluster {}, and {}: nothing was sent there; start that cluster's nodes again, or start this program again if you \
-         mean the other cluster",
-        known.topology.cluster_id,
-        known.strangers().unwrap_or_default()
+        "this client belongs to cluster {}, but {}: nothing was sent there; restart that cluster's nodes, or restart this \
+         program if you mean the other cluster",
+        routing.topology.cluster_id,
+        routing.foreign().unwrap_or_default()
     )
 }

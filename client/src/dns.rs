@@ -1,7 +1,7 @@
-//! Names that stand for several nodes, as those of headless services and round-robin entries do.
+//! Resolves host names that cover several nodes, such as headless services and round-robin DNS entries.
 //!
-//! A connection to such a name reaches one of them, and that one may stand still. So when no one answers, each address behind a name
-//! is asked for itself.
+//! A connection to such a name reaches only one node, which may hang. So when no node responds, the client tries each
+//! address.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,13 +10,12 @@ use futures::future::join_all;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-/// How long names may take to be looked up.
-const LOOKUP: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The addresses behind those of these texts (HOST:PORT) that stand for several machines.
-pub(crate) async fn behind(endpoints: &[String]) -> Vec<String> {
+/// Returns the addresses of those endpoints (HOST:PORT) that resolve to several machines.
+pub(crate) async fn expand(endpoints: &[String]) -> Vec<String> {
     let lookups = endpoints.iter().map(|endpoint| async {
-        let found = timeout(LOOKUP, lookup_host(endpoint.as_str())).await;
+        let found = timeout(LOOKUP_TIMEOUT, lookup_host(endpoint.as_str())).await;
         found.ok().and_then(Result::ok).map(|found| several(found.collect())).unwrap_or_default()
     });
     join_all(lookups).await.concat()
@@ -39,6 +38,6 @@ mod tests {
         let parsed = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
         assert_eq!(several(parsed(&["10.0.0.2:1", "10.0.0.1:1", "10.0.0.2:1"])), ["10.0.0.1:1", "10.0.0.2:1"]);
         assert!(several(parsed(&["10.0.0.1:1"])).is_empty() && several(parsed(&["127.0.0.1:1", "[::1]:1"])).is_empty());
-        assert!(behind(&["127.0.0.1:1".to_owned()]).await.is_empty());
+        assert!(expand(&["127.0.0.1:1".to_owned()]).await.is_empty());
     }
 }

@@ -1,10 +1,10 @@
-//! Addresses of nodes, as people type them.
+//! Parses node addresses, tolerating the ways in which people type them.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-/// HOST:PORT, checked for its form only. An IPv6 address is in brackets.
+/// A syntactically valid HOST:PORT. An IPv6 address is in brackets.
 ///
 /// ```
 /// use calamus_client::Endpoint;
@@ -18,12 +18,12 @@ use std::str::FromStr;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Endpoint(String);
 
-/// A text that is no address of a node.
+/// A malformed node address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{endpoint}` is not HOST:PORT: {what}; an example: 127.0.0.1:7001")]
 #[non_exhaustive]
 pub struct EndpointError {
-    /// What was given.
+    /// The address as given.
     pub endpoint: String,
     /// What is wrong with it.
     pub what: &'static str,
@@ -48,18 +48,18 @@ impl Endpoint {
         self.0.rsplit_once(':').expect("checked when parsed").1.parse().expect("checked when parsed")
     }
 
-    /// All addresses in a text, which commas, semicolons, blanks or line ends separate. There may be none.
+    /// Parses zero or more addresses separated by commas, semicolons or whitespace.
     ///
     /// # Errors
     /// If one of them is malformed.
     pub fn list(text: &str) -> Result<Vec<Endpoint>, EndpointError> {
-        let between = |c: char| matches!(c, ',' | ';') || is_around(c);
+        let between = |c: char| matches!(c, ',' | ';') || is_padding(c);
         text.split(between).filter(|one| !one.is_empty()).map(str::parse).collect()
     }
 }
 
-/// What files, shells and `--env-file` leave around an address: white space, quotes, the mark at the beginning of a file.
-fn is_around(c: char) -> bool {
+/// Characters that files, shells and `--env-file` leave around an address: whitespace, quotes, a byte-order mark.
+fn is_padding(c: char) -> bool {
     c.is_whitespace() || c.is_control() || matches!(c, '"' | '\'' | '\u{feff}' | '\u{200b}')
 }
 
@@ -91,7 +91,7 @@ impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Endpoint, EndpointError> {
-        let text = text.trim_matches(is_around);
+        let text = text.trim_matches(is_padding);
         parse(text).map(Endpoint).map_err(|what| EndpointError { endpoint: text.to_owned(), what })
     }
 }
@@ -102,9 +102,9 @@ fn parse(text: &str) -> Result<String, &'static str> {
         Some((scheme, rest)) => match scheme.to_ascii_lowercase().as_str() {
             "http" | "grpc" | "tcp" => rest,
             "https" | "grpcs" | "tls" => {
-                return Err("nodes speak no TLS; leave out https://, and name a port that takes plain connections");
+                return Err("nodes do not support TLS; omit https:// and use a plaintext port");
             }
-            _ => return Err("leave out what stands before the host"),
+            _ => return Err("remove the scheme before the host"),
         },
     };
     let address = address.trim_end_matches('/');
@@ -112,10 +112,10 @@ fn parse(text: &str) -> Result<String, &'static str> {
         return Err("it is empty");
     }
     if address.contains(['/', '?', '#']) {
-        return Err("leave out what follows the port");
+        return Err("remove the text that follows the port");
     }
     if address.contains('@') {
-        return Err("nodes know no users; leave out what stands before the @");
+        return Err("nodes have no users; remove everything up to the @");
     }
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),
@@ -135,20 +135,20 @@ fn parse(text: &str) -> Result<String, &'static str> {
 fn parse_host(host: &str) -> Result<String, &'static str> {
     let is_ipv6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
     if let Some(inner) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        return if is_ipv6(inner) { Ok(host.to_owned()) } else { Err("what stands in brackets is no IPv6 address") };
+        return if is_ipv6(inner) { Ok(host.to_owned()) } else { Err("the text in brackets is not an IPv6 address") };
     }
-    // What follows the last colon is the port, so this is not ambiguous.
+    // The port has already been removed, so an address without brackets is unambiguous.
     if is_ipv6(host) {
         return Ok(format!("[{host}]"));
     }
     if host.contains(':') {
-        return Err("an IPv6 address goes in brackets, and its port behind them, as in [::1]:7001");
+        return Err("an IPv6 address goes in brackets, followed by the port, as in [::1]:7001");
     }
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     if !host.chars().all(allowed) {
-        return Err("the host holds what no host may");
+        return Err("the host contains an invalid character");
     }
-    // As it was typed: nodes know each other by this text.
+    // Do not normalise the case: nodes compare addresses as text.
     Ok(host.to_owned())
 }
 
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_people_type_them() {
+    fn common_spellings_are_accepted() {
         for (typed, address) in [
             ("127.0.0.1:7001", "127.0.0.1:7001"),
             ("http://127.0.0.1:7001/", "127.0.0.1:7001"),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_mistake() {
         for (typed, word) in [
             ("", "empty"),
             ("http://", "empty"),
@@ -197,8 +197,8 @@ mod tests {
             ("db:", "not a number"),
             ("db:+1", "not a number"),
             ("db:70000", "not a number"),
-            ("a b:1", "what no host may"),
-            ("dü:1", "what no host may"),
+            ("a b:1", "invalid character"),
+            ("dü:1", "invalid character"),
         ] {
             let error = typed.parse::<Endpoint>().unwrap_err().to_string();
             assert!(error.contains(word) && error.contains("HOST:PORT"), "{typed:?}: {error}");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_separated_as_people_do_it() {
+    fn lists_accept_common_separators() {
         let texts = |text: &str| Endpoint::list(text).unwrap().into_iter().map(String::from).collect::<Vec<_>>();
         for typed in
             ["a:1,b:2", " a:1, b:2 ,\n", "a:1;b:2", "a:1 b:2", "a:1\r\nb:2\r\n", "\"a:1,b:2\"", "http://a:1/,b:2"]

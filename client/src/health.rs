@@ -1,88 +1,85 @@
-//! What a client does beside its calls: it returns to nodes that calls have left, and keeps what it knows while it is idle.
+//! Steers reads away from lagging nodes, probes avoided nodes until they recover, and refreshes an idle client's
+//! topology.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_proto::v1::{Consistency, ListTreesRequest, ReadPoint};
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
+use crate::calls::Attempt;
 use crate::client::{Client, ReadFrom};
+use crate::connections::Connection;
 use crate::discovery::Discovery;
-use crate::routing::Left;
-use crate::connections::Node;
 use crate::outcome::ReadError;
+use crate::routing::Avoided;
 
-/// The first wait before a node that was left is asked again; it doubles up to the last.
-const RETURN_AFTER: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
-/// Reads return to a node that answers one in this time.
-const SOON: Duration = Duration::from_millis(500);
-/// How old the knowledge of an idle client may get. Nodes may move, one after the other: a client that sleeps over all of it would
-/// find none of them again.
+/// The first and the longest delay between probes of an avoided node. The delay doubles.
+const PROBE_DELAYS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// A healthy node serves a read within this time.
+const HEALTHY_READ: Duration = Duration::from_millis(500);
+/// How often an idle client refreshes its topology. Otherwise it would lose a cluster whose nodes move one by one.
 const IDLE_FRESH_FOR: Duration = Duration::from_secs(60);
 
-/// A node whose local reads may be older than this has fallen behind.
-const BEHIND: Duration = Duration::from_secs(3);
+/// A node lags if its local reads may be older than this.
+const MAX_LAG: Duration = Duration::from_secs(3);
 
 impl Client {
-    /// A read whose answer says which node gave it and how old it may be. If that node has fallen behind, another is asked.
-    pub(crate) async fn read_recent<T, F>(
+    /// Runs a read, and repeats it on another node if the first one lags. `origin` extracts a response's node and read point.
+    pub(crate) async fn read_recent<T, F: Attempt<T>>(
         &self,
-        call: impl Fn(Node, Duration) -> F,
-        stood: impl Fn(&T) -> (&str, Option<&ReadPoint>),
-    ) -> Result<T, ReadError>
-    where
-        F: Future<Output = Result<T, Status>>,
-    {
+        call: impl Fn(Connection, Duration) -> F,
+        origin: impl Fn(&T) -> (&str, Option<&ReadPoint>),
+    ) -> Result<T, ReadError> {
         let first = self.read(&call).await?;
-        let (address, point) = stood(&first);
-        if !self.leave_if_behind(address, point) {
+        let (address, point) = origin(&first);
+        if !self.avoid_if_lagging(address, point) {
             return Ok(first);
         }
-        let age = |answer: &T| stood(answer).1.map(|point| point.age_micros);
-        let second = Box::pin(timeout(SOON, self.read(&call))).await.ok().and_then(Result::ok);
+        let age = |answer: &T| origin(answer).1.map(|point| point.age_micros);
+        let second = Box::pin(timeout(HEALTHY_READ, self.read(&call))).await.ok().and_then(Result::ok);
         Ok(second.filter(|second| age(second) < age(&first)).unwrap_or(first))
     }
 
-    /// Lets reads leave a node that has answered with old data, unless the caller asks for this node alone. Whether they do.
-    pub(crate) fn leave_if_behind(&self, address: &str, point: Option<&ReadPoint>) -> bool {
-        let is_named =
-            || self.options().read_from == ReadFrom::Endpoints && self.discovery().known().seeds() == [address];
-        let leaves = point.is_some_and(|point| Duration::from_micros(point.age_micros) > BEHIND) && !is_named();
-        if leaves {
-            self.discovery().leave(address, Left::ByReads);
+    /// Avoids a node that returned stale data, unless the application asked for that node only. Returns whether it
+    /// does.
+    pub(crate) fn avoid_if_lagging(&self, address: &str, point: Option<&ReadPoint>) -> bool {
+        let is_named = || self.options.read_from == ReadFrom::Endpoints && self.discovery.routing().seeds == [address];
+        let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG) && !is_named();
+        if lags {
+            self.discovery.avoid(address, Avoided::ByReads);
         }
-        leaves
+        lags
     }
 }
 
 impl Discovery {
-    /// Calls pass over this node until it has answered one again. It is asked now and then, beside all calls.
-    pub fn leave(self: &Arc<Self>, address: &str, left: Left) {
-        if !self.known().leave(address, left) {
+    /// Avoids a node until a background probe succeeds.
+    pub fn avoid(self: &Arc<Self>, address: &str, scope: Avoided) {
+        if !self.routing().avoid(address, scope) {
             return;
         }
-        tracing::debug!(address, ?left, "calls leave a node");
+        tracing::debug!(address, ?scope, "avoiding a node");
         let (discovery, address) = (Arc::downgrade(self), address.to_owned());
         tokio::spawn(async move {
-            let (mut wait, most) = RETURN_AFTER;
+            let (mut wait, most) = PROBE_DELAYS;
             loop {
                 sleep(wait).await;
                 wait = (2 * wait).min(most);
-                // A client that is gone asks no one.
+                // Stop if the client was dropped.
                 let Some(discovery) = discovery.upgrade() else { return };
-                let left = discovery.known().ask_again(&address);
-                let answers = match left {
+                let scope = discovery.routing().start_probe(&address);
+                let answers = match scope {
                     None => true,
-                    Some(Left::ByAll) => {
+                    Some(Avoided::ByAll) => {
                         let (address, answer) = discovery.probe(address.clone()).await;
                         answer.and_then(|status| discovery.learn(&address, status)).is_ok()
                     }
-                    Some(Left::ByReads) => timeout(SOON, discovery.reads(&address)).await == Ok(true),
+                    Some(Avoided::ByReads) => timeout(HEALTHY_READ, discovery.serves_reads(&address)).await == Ok(true),
                 };
                 if answers {
-                    tracing::debug!(address, "calls return to a node");
-                    discovery.known().return_to(&address);
+                    tracing::debug!(address, "a node has recovered");
+                    discovery.routing().stop_avoiding(&address);
                     return;
                 }
             }
@@ -90,21 +87,21 @@ impl Discovery {
     }
 
     /// Whether a node answers a linearizable read.
-    async fn reads(&self, address: &str) -> bool {
-        let Ok(node) = self.nodes.connect(address).await else { return false };
+    async fn serves_reads(&self, address: &str) -> bool {
+        let Ok(node) = self.pool.connect(address).await else { return false };
         let consistency = Consistency::Linearizable.into();
         let request = ListTreesRequest { consistency, ..ListTreesRequest::default() };
-        node.kv().list_trees(node.ours(request)).await.is_ok()
+        node.kv().list_trees(node.request(request)).await.is_ok()
     }
 
-    /// Asks for the members now and then while no call does.
-    pub fn keep_known(self: &Arc<Self>) {
+    /// Starts the task that refreshes the topology while the client is idle.
+    pub fn refresh_while_idle(self: &Arc<Self>) {
         let discovery = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
                 sleep(IDLE_FRESH_FOR).await;
                 let Some(discovery) = discovery.upgrade() else { return };
-                if discovery.known().asked.elapsed() >= IDLE_FRESH_FOR {
+                if discovery.routing().refreshed_at.elapsed() >= IDLE_FRESH_FOR {
                     discovery.refresh().await;
                 }
             }

@@ -1,10 +1,12 @@
-//! Committed, not committed, unknown: as types, so that no caller mixes them up.
+//! The results and errors of calls. Separate types keep committed, not committed and unknown apart.
 
 use std::fmt;
 
 use bytes::Bytes;
-use calamus_proto::v1::{Entry, OperationResult, operation_result::Kind};
+use calamus_proto::v1::{OperationResult, operation_result::Kind};
 use tonic::Code;
+
+use crate::{KeyValue, Position};
 
 /// How a transaction ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -13,91 +15,159 @@ pub enum Outcome {
     Committed,
     /// It changed nothing, and never will.
     NotCommitted,
-    /// It may have been committed, or may still be.
+    /// It may have committed, or may still commit.
     Unknown,
 }
 
 impl Outcome {
-    /// The outcome of a transaction from what [`crate::Client::txn`] returned.
+    /// Classifies the result of [`crate::Client::txn`].
     pub fn of<T>(result: &Result<T, TxnError>) -> Outcome {
         result.as_ref().map_or_else(TxnError::outcome, |_| Outcome::Committed)
     }
 }
 
-/// A transaction that is committed (or that changed nothing, and whose answer is linearizable).
+/// The result of a committed transaction. If the transaction changed nothing, its reads are still linearizable.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed {
-    /// The transaction's number, if it changed something; else 0.
+    #[doc(hidden)]
     pub txn_id: u64,
-    /// The timeline that it is of.
+    #[doc(hidden)]
     pub timeline: u64,
-    /// Whether all guards held, and so the operations ran, not those of `otherwise`.
+    /// True if all guards held; false if the [`crate::Txn::or_else`] operations ran.
     pub guards_held: bool,
-    /// One for each operation that ran, in order.
+    #[doc(hidden)]
     pub results: Vec<OperationResult>,
-    /// Whether they are left out: asked for again, in a session, after they were too large to be kept.
+    /// True if a retry in a session returned no results, because they were too large for the cluster to store.
     pub results_dropped: bool,
-    /// How often it was sent, at least 1.
+    /// The number of attempts, at least 1.
     pub attempts: u32,
-    /// How many of these ended unknown before one committed; more than 0 only for transactions that are idempotent.
+    /// How many attempts had an unknown outcome. Nonzero only for transactions that are safe to retry.
     pub unknown_attempts: u32,
 }
 
+/// The result of one [`crate::Op`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OpResult {
+    /// The version that a put replaced, if the key existed.
+    Put { previous_version: Option<u64> },
+    /// The version that a delete removed, if the key existed.
+    Delete { previous_version: Option<u64> },
+    /// The number of keys that a range delete removed.
+    DeleteRange { deleted: u64 },
+    /// The entry that a get found.
+    Get(Option<KeyValue>),
+    /// The entries that a scan found, and whether the range has more than the limit allowed.
+    Scan { entries: Vec<KeyValue>, more: bool },
+    /// The integer after an add.
+    Add { value: i64 },
+    /// The key that a put-next wrote, and the number in it.
+    PutNext { key: Bytes, number: u64 },
+    /// Whether creating, dropping or renaming a tree changed anything.
+    Tree { changed: bool },
+}
+
 impl Committed {
-    /// What the get at this place of the operations found; `None` as well if the operation there is not a get.
-    pub fn entry(&self, operation: usize) -> Option<&Entry> {
-        match self.results.get(operation)?.kind.as_ref()? {
-            Kind::Get(got) => got.entry.as_ref(),
-            _ => None,
-        }
+    /// The transaction's id and timeline; `None` if it changed nothing.
+    pub fn position(&self) -> Option<Position> {
+        nonzero(self.txn_id).map(|txn_id| Position { timeline: self.timeline, ..Position::after_txn(txn_id) })
     }
 
-    /// The value that the get at this place of the operations found.
+    /// The result at this index among the operations that ran; `None` past the end, or if the results were dropped.
+    pub fn result(&self, operation: usize) -> Option<OpResult> {
+        Some(match self.raw_result(operation)?.clone() {
+            Kind::Put(put) => OpResult::Put { previous_version: nonzero(put.previous_version) },
+            Kind::Delete(delete) => OpResult::Delete { previous_version: nonzero(delete.previous_version) },
+            Kind::DeleteRange(range) => OpResult::DeleteRange { deleted: range.deleted },
+            Kind::Get(get) => OpResult::Get(get.entry.map(KeyValue::from)),
+            Kind::Scan(scan) => {
+                OpResult::Scan { entries: scan.entries.into_iter().map(KeyValue::from).collect(), more: scan.more }
+            }
+            Kind::Add(add) => OpResult::Add { value: add.value },
+            Kind::PutNext(next) => OpResult::PutNext { key: next.key, number: next.number },
+            Kind::Tree(tree) => OpResult::Tree { changed: tree.changed },
+            // Internal to the nodes.
+            Kind::Session(_) => return None,
+        })
+    }
+
+    /// The value that the get at this index found; `None` if the key is missing or the operation is not a get.
     pub fn value(&self, operation: usize) -> Option<&Bytes> {
-        self.entry(operation).map(|entry| &entry.value)
+        let Kind::Get(get) = self.raw_result(operation)? else { return None };
+        Some(&get.entry.as_ref()?.value)
     }
 
-    /// What the scan at this place of the operations found; `None` if the operation there is not a scan.
-    pub fn entries(&self, operation: usize) -> Option<&[Entry]> {
-        match self.results.get(operation)?.kind.as_ref()? {
-            Kind::Scan(scan) => Some(&scan.entries),
-            _ => None,
-        }
-    }
-
-    /// The integer after the add at this place of the operations; `None` if the operation there is not an add.
+    /// The integer after the add at this index; `None` for any other operation.
     pub fn added(&self, operation: usize) -> Option<i64> {
-        match self.results.get(operation)?.kind.as_ref()? {
-            Kind::Add(add) => Some(add.value),
-            _ => None,
-        }
+        let Kind::Add(add) = self.raw_result(operation)? else { return None };
+        Some(add.value)
     }
 
-    /// The key and number that the put-next at this place of the operations chose; `None` if there is none there.
+    /// The key and number that the put-next at this index chose; `None` for any other operation.
     pub fn numbered(&self, operation: usize) -> Option<(&Bytes, u64)> {
-        match self.results.get(operation)?.kind.as_ref()? {
-            Kind::PutNext(next) => Some((&next.key, next.number)),
-            _ => None,
-        }
+        let Kind::PutNext(next) = self.raw_result(operation)? else { return None };
+        Some((&next.key, next.number))
+    }
+
+    pub(crate) fn raw_result(&self, operation: usize) -> Option<&Kind> {
+        self.results.get(operation)?.kind.as_ref()
     }
 }
 
-/// What went wrong, for people and for programs.
+/// The protocol uses txn id 0 for "no transaction".
+pub(crate) fn nonzero(txn_id: u64) -> Option<u64> {
+    (txn_id != 0).then_some(txn_id)
+}
+
+/// The broad class of a [`Failure`]. Only [`TxnError`] shows whether a transaction may have committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum FailureKind {
+    /// The request is malformed, out of range or not permitted.
+    InvalidRequest,
+    /// A tree, session or member does not exist.
+    NotFound,
+    /// The request conflicts with the current state of the data or the cluster.
+    Conflict,
+    /// The cluster has run out of disk space or reached another limit.
+    Exhausted,
+    /// No node can serve the request now.
+    Unavailable,
+    /// The deadline expired.
+    Timeout,
+    /// Any other failure; see [`Failure::reason`].
+    Other,
+}
+
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// A stable word: `timeout`, `no_leader`, `value_too_large`, `unreachable`, ...
+    /// A stable identifier: `timeout`, `no_leader`, `value_too_large`, `unreachable`, ...
     pub reason: String,
     /// What happened, why, and what to do next.
     pub message: String,
-    /// The class of the error as gRPC names it.
+    #[doc(hidden)]
     pub code: Code,
-    /// The node that said so, or that could not be asked; `None` if no node was asked.
+    /// The address of the node that failed or was unreachable; `None` if the client called no node.
     pub node: Option<String>,
-    /// How often the call was sent or tried to be sent.
+    /// The number of attempts, including failed connection attempts.
     pub attempts: u32,
 }
 
 impl Failure {
+    /// The broad class of the failure.
+    pub fn kind(&self) -> FailureKind {
+        match self.code {
+            Code::InvalidArgument | Code::OutOfRange | Code::PermissionDenied => FailureKind::InvalidRequest,
+            Code::NotFound => FailureKind::NotFound,
+            Code::AlreadyExists | Code::FailedPrecondition => FailureKind::Conflict,
+            Code::ResourceExhausted => FailureKind::Exhausted,
+            Code::Unavailable => FailureKind::Unavailable,
+            Code::DeadlineExceeded => FailureKind::Timeout,
+            _ => FailureKind::Other,
+        }
+    }
+
     pub(crate) fn new(reason: &str, message: impl Into<String>, code: Code) -> Failure {
         Failure { reason: reason.to_owned(), message: message.into(), code, node: None, attempts: 0 }
     }
@@ -121,19 +191,19 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Why a transaction (or a change to the cluster) is not known to be committed.
+/// A transaction or membership change failed, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TxnError {
-    /// It changed nothing, and never will: it may be sent again.
+    /// It changed nothing and never will, so it is safe to retry.
     #[error("not committed: {0}")]
     NotCommitted(Failure),
-    /// It may have been committed, or may still be: read before sending it again.
+    /// It may have committed, or may still commit. Read the data before retrying.
     #[error("outcome unknown: {0}")]
     Unknown(Failure),
 }
 
 impl TxnError {
-    /// The outcome as a word.
+    /// The outcome without the details.
     pub fn outcome(&self) -> Outcome {
         match self {
             TxnError::NotCommitted(_) => Outcome::NotCommitted,
@@ -149,7 +219,7 @@ impl TxnError {
     }
 }
 
-/// Why a read could not be answered. It changed nothing and may be sent again.
+/// A read failed. It is safe to retry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ReadError(pub Failure);
@@ -159,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outcome_is_told_from_any_result() {
+    fn every_result_has_an_outcome() {
         let failure = Failure::new("timeout", "no answer", Code::DeadlineExceeded).at("n1:1");
         assert_eq!(Outcome::of::<()>(&Ok(())), Outcome::Committed);
         assert_eq!(Outcome::of::<()>(&Err(TxnError::NotCommitted(failure.clone()))), Outcome::NotCommitted);

@@ -1,49 +1,61 @@
-//! What a read may show.
+//! The low-level API, which takes and returns generated protocol messages, and takes owned bytes without copying them.
 //!
-//! By default all that was committed before it began. A local read shows what one node has applied, and asks no other; with a
-//! transaction that the reader has seen ([`SeenTxn`]) it waits for the node to have that much: who writes through one
-//! node and then reads from another does not miss its own writes.
-//!
-//! ```no_run
-//! # use calamus_client::{Client, Options, ReadAs};
-//! # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-//! let written = client.put("accounts", "anna", "60").await?;
-//! let read = client.get_with("accounts", "anna", ReadAs::local().at_least(written.seen())).await?;
-//! // Never older than what was read before, either, on whichever node.
-//! let seen = read.read_point.map(|point| ReadAs::local().at_least(&point));
-//! # let _ = seen;
-//! # Ok(())
-//! # }
-//! ```
+//! The documented API is built on it, and Calamus's own tools use it. It is hidden because a new major version of prost or
+//! tonic changes its types. Version 0.1.0 released it, so it stays available.
 
-use calamus_proto::v1::{Consistency, SeenTxn};
+use bytes::Bytes;
+use calamus_proto::v1::guard::Condition;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{
+    self, Consistency, Entry, GetRequest, GetResponse, ListTreesRequest, ListTreesResponse, Range, SeenTxn, TxnRequest,
+    operation_result,
+};
 
-use crate::outcome::Committed;
+use crate::calls::rpc;
+use crate::connections::Connection;
+use crate::{Client, Committed, Guard, Op, ReadError, Txn, TxnError};
 
-/// What a read may show.
+/// Constructors of the wire form of [`crate::KeyRange`].
+pub mod range {
+    use bytes::Bytes;
+    use calamus_proto::v1::Range;
+
+    /// All keys.
+    pub fn all() -> Range {
+        Range::default()
+    }
+
+    /// Keys k with `start <= k < end`; an empty `end` means no upper bound.
+    pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Range {
+        Range { start: start.into(), end: end.into(), prefix: Bytes::new() }
+    }
+
+    /// Keys that begin with `prefix`.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Range {
+        Range { prefix: prefix.into(), ..Range::default() }
+    }
+}
+
+/// How recent the data of a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ReadAs {
     /// Linearizable by default.
     pub consistency: Consistency,
-    /// Not older than this; by default anything will do.
+    /// A transaction that the read must see; txn id 0 for none.
     pub at_least: SeenTxn,
 }
 
 impl ReadAs {
-    /// All that was committed before the read began.
     #[must_use]
     pub fn linearizable() -> ReadAs {
         ReadAs::default()
     }
 
-    /// What the node that answers has applied.
     #[must_use]
     pub fn local() -> ReadAs {
         ReadAs { consistency: Consistency::Local, ..ReadAs::default() }
     }
 
-    /// Not older than a transaction that the reader knows of. A node that has not applied it within a few seconds refuses, and
-    /// is asked again, or another is, until the deadline is over.
     #[must_use]
     pub fn at_least(self, seen: impl Into<SeenTxn>) -> ReadAs {
         ReadAs { at_least: seen.into(), ..self }
@@ -56,10 +68,148 @@ impl From<Consistency> for ReadAs {
     }
 }
 
+#[doc(hidden)]
+impl Client {
+    pub async fn put(
+        &self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Committed, TxnError> {
+        self.txn(Txn::new().put(tree, key, value)).await
+    }
+
+    pub async fn delete(&self, tree: impl Into<String>, key: impl Into<Bytes>) -> Result<Committed, TxnError> {
+        self.txn(Txn::new().delete(tree, key)).await
+    }
+
+    pub async fn get(&self, tree: impl Into<String>, key: impl Into<Bytes>) -> Result<Option<Entry>, ReadError> {
+        Ok(self.get_with(tree, key, ReadAs::default()).await?.entry)
+    }
+
+    pub async fn get_with(
+        &self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+        read: impl Into<ReadAs>,
+    ) -> Result<GetResponse, ReadError> {
+        let ReadAs { consistency, at_least } = read.into();
+        let (tree, key, consistency) = (tree.into(), key.into(), consistency.into());
+        let request = GetRequest { tree, key, consistency, at_least: Some(at_least) };
+        let call = |node: Connection, _| {
+            let request = request.clone();
+            async move {
+                let got = node.kv().get(node.request(request)).await?.into_inner();
+                Ok((node.address, got))
+            }
+        };
+        Ok(self.read_recent(call, |(address, got)| (address, got.read_point.as_ref())).await?.1)
+    }
+
+    pub async fn trees(&self, read: impl Into<ReadAs>, include_system: bool) -> Result<ListTreesResponse, ReadError> {
+        let ReadAs { consistency, at_least } = read.into();
+        let request = ListTreesRequest { consistency: consistency.into(), include_system, at_least: Some(at_least) };
+        self.read(rpc!(kv.list_trees, request)).await
+    }
+}
+
+#[doc(hidden)]
+impl Txn {
+    pub fn from_request(request: TxnRequest) -> Txn {
+        Txn { request, ..Txn::default() }
+    }
+
+    #[must_use]
+    pub fn request(&self) -> &TxnRequest {
+        &self.request
+    }
+
+    #[must_use]
+    pub fn guard_exists(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
+        self.guard(tree, key, Condition::Exists(true))
+    }
+
+    #[must_use]
+    pub fn guard_missing(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
+        self.guard(tree, key, Condition::Exists(false))
+    }
+
+    #[must_use]
+    pub fn guard_value(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+        self.guard(tree, key, Condition::ValueEquals(value.into()))
+    }
+
+    fn guard(self, tree: impl Into<String>, key: impl Into<Bytes>, condition: Condition) -> Txn {
+        self.when(Guard(v1::Guard { tree: tree.into(), key: key.into(), condition: Some(condition) }))
+    }
+
+    #[must_use]
+    pub fn put(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+        let (tree, key, value) = (tree.into(), key.into(), value.into());
+        self.operation(Kind::Put(v1::Put { tree, key, value, tree_must_exist: false }))
+    }
+
+    #[must_use]
+    pub fn put_existing_tree(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+        let (tree, key, value) = (tree.into(), key.into(), value.into());
+        self.operation(Kind::Put(v1::Put { tree, key, value, tree_must_exist: true }))
+    }
+
+    #[must_use]
+    pub fn delete(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
+        self.operation(Kind::Delete(v1::Delete { tree: tree.into(), key: key.into() }))
+    }
+
+    #[must_use]
+    pub fn delete_range(self, tree: impl Into<String>, range: Range) -> Txn {
+        self.operation(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range) }))
+    }
+
+    #[must_use]
+    pub fn get(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
+        self.operation(Kind::Get(v1::GetOperation { tree: tree.into(), key: key.into() }))
+    }
+
+    #[must_use]
+    pub fn scan(self, tree: impl Into<String>, range: Range, limit: u32, reverse: bool) -> Txn {
+        self.operation(Kind::Scan(v1::ScanOperation { tree: tree.into(), range: Some(range), limit, reverse }))
+    }
+
+    #[must_use]
+    pub fn add(self, tree: impl Into<String>, key: impl Into<Bytes>, amount: i64) -> Txn {
+        self.operation(Kind::Add(v1::Add { tree: tree.into(), key: key.into(), amount }))
+    }
+
+    #[must_use]
+    pub fn put_next(self, tree: impl Into<String>, prefix: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+        let (tree, prefix, value) = (tree.into(), prefix.into(), value.into());
+        self.operation(Kind::PutNext(v1::PutNext { tree, prefix, value }))
+    }
+
+    #[must_use]
+    pub fn create_tree(self, tree: impl Into<String>) -> Txn {
+        self.operation(Kind::CreateTree(v1::CreateTree { tree: tree.into() }))
+    }
+
+    #[must_use]
+    pub fn drop_tree(self, tree: impl Into<String>) -> Txn {
+        self.operation(Kind::DropTree(v1::DropTree { tree: tree.into() }))
+    }
+
+    fn operation(self, kind: Kind) -> Txn {
+        self.then(Op(kind))
+    }
+}
+
+#[doc(hidden)]
 impl Committed {
-    /// This transaction, for later reads; nothing if it changed nothing.
     #[must_use]
     pub fn seen(&self) -> SeenTxn {
         SeenTxn { txn_id: self.txn_id, timeline: self.timeline }
+    }
+
+    pub fn entries(&self, operation: usize) -> Option<&[Entry]> {
+        let operation_result::Kind::Scan(scan) = self.raw_result(operation)? else { return None };
+        Some(&scan.entries)
     }
 }

@@ -1,11 +1,11 @@
-//! What is known of the cluster, and whom to ask by it. No sockets here.
+//! The client's view of the cluster, and the choice of a node for each attempt. This module does no I/O.
 //!
-//! | a node | who passes over it |
+//! | a node that | is avoided by |
 //! | --- | --- |
-//! | failed within [`SUSPECT_FOR`] | all calls, where another node is left |
-//! | was left by reads: it stood still, is being filled, or has fallen behind | reads; and changes, where the leader is not known |
-//! | could not be connected to | all calls, until it answers a question again |
-//! | is of another cluster | all calls, always |
+//! | failed within [`SUSPECT_FOR`] | all calls, if another node is available |
+//! | hung, is seeding, or lags | reads; writes too, if the leader is unknown |
+//! | is unreachable | all calls, until a probe succeeds |
+//! | belongs to another cluster | all calls, always |
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -16,75 +16,74 @@ use tokio::time::Instant;
 use crate::client::ReadFrom;
 use crate::topology::{KnownNode, Topology};
 
-/// How long a node that failed is passed over: about an election.
+/// How long a node is suspect after a failure: about the duration of an election.
 pub(crate) const SUSPECT_FOR: Duration = Duration::from_secs(1);
-/// A node that was left and is not asked any more counts as one that was not: the runtime that asked it has ended.
-const ASKED_WITHIN: Duration = Duration::from_secs(30);
+/// A node is no longer avoided if it has not been probed for this long, which means that the probing runtime has ended.
+const PROBED_WITHIN: Duration = Duration::from_secs(30);
 
-/// What a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Read,
-    Change,
+    Write,
 }
 
-/// Which calls have left a node, until it has answered again.
+/// Which calls avoid a node until it recovers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Left {
-    /// It did not answer a read soon.
+pub(crate) enum Avoided {
+    /// The node was slow to serve a read.
     ByReads,
-    /// No connection to it came about.
+    /// The node is unreachable.
     ByAll,
 }
 
 #[derive(Debug)]
-pub(crate) struct Known {
-    /// The addresses that the caller named.
-    seeds: Vec<String>,
-    /// The addresses behind names among them that stand for several nodes; looked up when no one answered.
-    behind_names: Vec<String>,
+pub(crate) struct Routing {
+    /// The addresses that the application gave.
+    pub seeds: Vec<String>,
+    /// The addresses of seeds that resolve to several nodes. Looked up when no node responds.
+    pub resolved: Vec<String>,
     pub topology: Topology,
-    /// Whether a node (and not only the file) has named the cluster.
+    /// Whether a node, not just the topology file, has confirmed the cluster id.
     pub confirmed: bool,
-    /// Whether the nodes are those that a node (or the file, of this cluster) listed, not only one that answered.
+    /// Whether `topology` has the full member list, rather than just the first node that responded.
     pub members_known: bool,
     term: u64,
     suspects: HashMap<String, Instant>,
-    /// Who has left a node, and when it was last asked whether it answers again.
-    left: HashMap<String, (Left, Instant)>,
+    /// The avoided nodes, each with the time of its last probe.
+    avoided: HashMap<String, (Avoided, Instant)>,
     /// Addresses at which another cluster answers, with its id.
-    strangers: BTreeMap<String, String>,
+    foreign: BTreeMap<String, String>,
     turn: usize,
-    /// Rounds of questions that have ended.
+    /// The number of completed refresh rounds.
     pub rounds: u64,
-    /// When the last one began.
-    pub asked: Instant,
+    /// When the last round began.
+    pub refreshed_at: Instant,
 }
 
-impl Known {
-    pub fn new(seeds: Vec<String>, topology: Topology) -> Known {
-        Known {
+impl Routing {
+    pub fn new(seeds: Vec<String>, topology: Topology) -> Routing {
+        Routing {
             seeds,
-            behind_names: Vec::new(),
+            resolved: Vec::new(),
             confirmed: false,
             members_known: !topology.nodes.is_empty(),
             topology,
             term: 0,
             suspects: HashMap::new(),
-            left: HashMap::new(),
-            strangers: BTreeMap::new(),
+            avoided: HashMap::new(),
+            foreign: BTreeMap::new(),
             turn: 0,
             rounds: 0,
-            asked: Instant::now(),
+            refreshed_at: Instant::now(),
         }
     }
 
-    /// All addresses worth a question, also those of strangers: the members first, then those the caller named.
+    /// All known addresses without duplicates, including those of other clusters.
     pub fn addresses(&self, seeds_first: bool) -> Vec<String> {
         let members = self.topology.nodes.iter().map(|node| node.address.clone());
         let seeds = self.seeds.iter().cloned();
         let mut all: Vec<_> = if seeds_first { seeds.chain(members).collect() } else { members.chain(seeds).collect() };
-        all.extend_from_slice(&self.behind_names);
+        all.extend_from_slice(&self.resolved);
         let mut distinct = Vec::with_capacity(all.len());
         for address in all {
             if !distinct.contains(&address) {
@@ -94,45 +93,36 @@ impl Known {
         distinct
     }
 
-    /// The addresses that the caller named.
-    pub fn seeds(&self) -> &[String] {
-        &self.seeds
-    }
-
-    /// Takes the addresses behind names of the caller.
-    pub fn take_behind_names(&mut self, addresses: Vec<String>) {
-        self.behind_names = addresses;
-    }
-
     fn is_suspect(&self, address: &str) -> bool {
         self.suspects.get(address).is_some_and(|at| at.elapsed() < SUSPECT_FOR)
     }
 
-    fn has_left(&self, address: &str) -> Option<Left> {
-        self.left.get(address).filter(|(_, asked)| asked.elapsed() < ASKED_WITHIN).map(|(left, _)| *left)
+    fn avoided_by(&self, address: &str) -> Option<Avoided> {
+        self.avoided.get(address).filter(|(_, asked)| asked.elapsed() < PROBED_WITHIN).map(|(scope, _)| *scope)
     }
 
-    /// How gladly a node is asked: 0 is best, and one that just failed comes last.
+    /// The preference for a node: 0 is best, and a node that just failed comes last.
     fn rank(&self, address: &str, failed: Option<&str>) -> u8 {
-        match self.has_left(address) {
+        match self.avoided_by(address) {
             _ if failed == Some(address) || self.is_suspect(address) => 3,
-            Some(Left::ByAll) => 2,
-            Some(Left::ByReads) => 1,
+            Some(Avoided::ByAll) => 2,
+            Some(Avoided::ByReads) => 1,
             None => 0,
         }
     }
 
-    /// The address to ask next; `failed` is the one that just failed. `None` if only strangers are known.
+    /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all addresses belong to other
+    /// clusters.
     pub fn pick(&mut self, from: ReadFrom, failed: Option<&str>, purpose: Purpose) -> Option<String> {
         let mut all = self.addresses(from == ReadFrom::Endpoints);
-        all.retain(|address| !self.strangers.contains_key(address));
+        all.retain(|address| !self.foreign.contains_key(address));
         let best = all.iter().map(|address| self.rank(address, failed)).min()?;
         if from == ReadFrom::Leader
             && let Some(leader) = self.topology.leader.clone()
-            && !self.strangers.contains_key(&leader)
+            && !self.foreign.contains_key(&leader)
         {
-            // Changes need the leader, also where reads have left it.
-            let enough = if purpose == Purpose::Change { best.max(1) } else { best };
+            // Writes go to the leader even if reads avoid it.
+            let enough = if purpose == Purpose::Write { best.max(1) } else { best };
             if self.rank(&leader, failed) <= enough.min(2) {
                 return Some(leader);
             }
@@ -141,7 +131,7 @@ impl Known {
         if from == ReadFrom::Endpoints && best < 3 {
             return Some(good.swap_remove(0));
         }
-        // Other names of the same nodes must not make some of them answer more than others.
+        // Seeds may be aliases of members. Drop them, so that the load stays even.
         let members = self.topology.nodes.len();
         if members > 0 && best < 3 {
             good.truncate(members);
@@ -151,95 +141,89 @@ impl Known {
         Some(chosen)
     }
 
-    /// Whether a read that this node does not answer has another one to go to.
+    /// Whether a read can be hedged to another node.
     pub fn has_other_than(&self, address: &str) -> bool {
-        let usable = |other: &String| other != address && !self.strangers.contains_key(other);
+        let usable = |other: &String| other != address && !self.foreign.contains_key(other);
         self.addresses(false).iter().any(usable)
     }
 
-    /// A member to ask that is none of `asked`, one that did not fail lately if there is one. `None` also as long as no answer
-    /// has excluded anyone.
-    pub fn pick_but_not(&self, asked: &[String]) -> Option<String> {
+    /// Picks a member that is not in `asked`, preferring healthy ones. Returns `None` if `asked` is empty or has all
+    /// members.
+    pub fn pick_except(&self, asked: &[String]) -> Option<String> {
         if asked.is_empty() {
             return None;
         }
-        // Other names of the same nodes would be asked twice, so the members alone count.
-        let left = |node: &&KnownNode| !asked.contains(&node.address);
-        let suspect = |node: &&KnownNode| self.is_suspect(&node.address) || self.has_left(&node.address).is_some();
-        self.topology.nodes.iter().filter(left).min_by_key(suspect).map(|node| node.address.clone())
+        // Only members count, because seeds may be aliases of them.
+        let unasked = |node: &&KnownNode| !asked.contains(&node.address);
+        let suspect = |node: &&KnownNode| self.is_suspect(&node.address) || self.avoided_by(&node.address).is_some();
+        self.topology.nodes.iter().filter(unasked).min_by_key(suspect).map(|node| node.address.clone())
     }
 
-    /// Takes note that a node failed.
+    /// Marks a node as suspect.
     pub fn failed(&mut self, address: &str) {
         self.suspects.insert(address.to_owned(), Instant::now());
-        if self.topology.leader.as_deref() == Some(address) {
-            self.topology.leader = None;
-        }
+        self.topology.leader.take_if(|leader| leader == address);
     }
 
-    /// Calls leave a node. Whether they had not before.
-    pub fn leave(&mut self, address: &str, left: Left) -> bool {
-        let before = self.has_left(address);
-        self.left.insert(address.to_owned(), (before.map_or(left, |before| before.max(left)), Instant::now()));
+    /// Marks a node as avoided. Returns `true` if it was not avoided before.
+    pub fn avoid(&mut self, address: &str, scope: Avoided) -> bool {
+        let before = self.avoided_by(address);
+        self.avoided.insert(address.to_owned(), (before.map_or(scope, |before| before.max(scope)), Instant::now()));
         before.is_none()
     }
 
-    /// Who has left a node that is asked now whether it answers; `None` also if it no longer belongs to the cluster.
-    pub fn ask_again(&mut self, address: &str) -> Option<Left> {
+    /// Records a probe of a node. Returns `None` if the node is no longer avoided or no longer known.
+    pub fn start_probe(&mut self, address: &str) -> Option<Avoided> {
         if !self.addresses(false).iter().any(|known| known == address) {
             return None;
         }
-        let (left, asked) = self.left.get_mut(address)?;
+        let (scope, asked) = self.avoided.get_mut(address)?;
         *asked = Instant::now();
-        Some(*left)
+        Some(*scope)
     }
 
-    /// Calls return to a node.
-    pub fn return_to(&mut self, address: &str) {
-        self.left.remove(address);
+    pub fn stop_avoiding(&mut self, address: &str) {
+        self.avoided.remove(address);
     }
 
-    /// Takes note that another cluster answers at an address; `cluster_id` is empty if it did not say which.
-    pub fn is_stranger(&mut self, address: &str, cluster_id: &str) {
-        let known = self.strangers.entry(address.to_owned()).or_default();
+    /// Records that an address belongs to another cluster. `cluster_id` is empty if it is unknown.
+    pub fn mark_foreign(&mut self, address: &str, cluster_id: &str) {
+        let known = self.foreign.entry(address.to_owned()).or_default();
         if !cluster_id.is_empty() {
             cluster_id.clone_into(known);
         }
-        if self.topology.leader.as_deref() == Some(address) {
-            self.topology.leader = None;
-        }
+        self.topology.leader.take_if(|leader| leader == address);
     }
 
-    /// Whether no address is left that could be of this cluster.
-    pub fn only_strangers(&self) -> bool {
-        !self.strangers.is_empty() && self.addresses(false).iter().all(|address| self.strangers.contains_key(address))
+    /// Whether every known address belongs to another cluster.
+    pub fn only_foreign(&self) -> bool {
+        !self.foreign.is_empty() && self.addresses(false).iter().all(|address| self.foreign.contains_key(address))
     }
 
-    /// Which other clusters answer where; `None` if none does.
-    pub fn strangers(&self) -> Option<String> {
-        let told = self.strangers.iter().map(|(address, cluster)| match cluster.as_str() {
+    /// Describes the addresses that belong to other clusters, if there are any.
+    pub fn foreign(&self) -> Option<String> {
+        let parts = self.foreign.iter().map(|(address, cluster)| match cluster.as_str() {
             "" => format!("{address} belongs to another cluster"),
             cluster => format!("{address} belongs to cluster {cluster}"),
         });
-        (!self.strangers.is_empty()).then(|| told.collect::<Vec<_>>().join(", "))
+        (!self.foreign.is_empty()).then(|| parts.collect::<Vec<_>>().join(", "))
     }
 
-    /// Takes what a node said of itself; whether it named a leader that is to be believed.
+    /// Records a node's status. Returns whether it named a credible leader.
     ///
     /// # Errors
-    /// If it is of another cluster: why it is left aside.
+    /// If the node belongs to another cluster.
     pub fn learn(&mut self, address: &str, status: NodeStatus) -> Result<bool, String> {
         let (ours, its) = (&self.topology.cluster_id, &status.cluster_id);
         if !its.is_empty() && !ours.is_empty() && ours != its {
-            let why = format!("it belongs to cluster {its}, and not to {ours}");
-            self.is_stranger(address, &status.cluster_id);
+            let why = format!("it belongs to cluster {its}, not to {ours}");
+            self.mark_foreign(address, &status.cluster_id);
             return Err(why);
         }
         if !its.is_empty() {
-            self.strangers.remove(address);
+            self.foreign.remove(address);
             if ours.is_empty() {
-                // This node stands in for all until they are listed: with none, and no address from the caller, there would
-                // be no one left to ask.
+                // Keep this node until the member list arrives. A client without seeds would otherwise have no address.
                 let this = KnownNode { name: status.name, address: address.to_owned(), voter: status.voter };
                 self.topology = Topology::new(status.cluster_id, vec![this], None);
                 self.members_known = false;
@@ -250,16 +234,16 @@ impl Known {
             self.confirmed = true;
         }
         let leader = status.leader_address;
-        // Who did not answer a call is not believed to lead on, not if it says so itself: one that is cut off from the others
-        // answers questions, and calls never. If it leads, the others forward to it.
+        // Do not trust a suspect leader unless it has won a newer term: a partitioned leader answers probes, but never
+        // completes a call. If it does still lead, the other nodes forward to it.
         let elected = leader == address && status.term > self.term;
-        let believed = !leader.is_empty() && status.term >= self.term && (!self.is_suspect(&leader) || elected);
-        if believed {
+        let credible = !leader.is_empty() && status.term >= self.term && (!self.is_suspect(&leader) || elected);
+        if credible {
             self.term = status.term;
             self.suspects.remove(&leader);
             self.topology.leader = Some(leader);
         }
-        Ok(believed)
+        Ok(credible)
     }
 }
 
@@ -267,44 +251,44 @@ impl Known {
 mod tests {
     use super::*;
 
-    fn known() -> Known {
+    fn known() -> Routing {
         let node = |name: &str| KnownNode { name: name.into(), address: format!("{name}:1"), voter: true };
         let nodes = ["a", "b", "c"].map(node).to_vec();
-        Known::new(vec!["b:1".into(), "a:1".into()], Topology::new("ours".into(), nodes, Some("a:1".into())))
+        Routing::new(vec!["b:1".into(), "a:1".into()], Topology::new("ours".into(), nodes, Some("a:1".into())))
     }
 
     #[tokio::test]
-    async fn a_node_that_reads_have_left_still_takes_changes_if_it_leads() {
+    async fn a_leader_that_reads_avoid_still_receives_writes() {
         let mut known = known();
-        let pick = |known: &mut Known, from, purpose| known.pick(from, None, purpose).unwrap();
-        assert!(known.leave("a:1", Left::ByReads) && !known.leave("a:1", Left::ByReads));
-        assert_eq!(pick(&mut known, ReadFrom::Leader, Purpose::Change), "a:1");
+        let pick = |known: &mut Routing, from, purpose| known.pick(from, None, purpose).unwrap();
+        assert!(known.avoid("a:1", Avoided::ByReads) && !known.avoid("a:1", Avoided::ByReads));
+        assert_eq!(pick(&mut known, ReadFrom::Leader, Purpose::Write), "a:1");
         assert_ne!(pick(&mut known, ReadFrom::Leader, Purpose::Read), "a:1");
-        known.leave("a:1", Left::ByAll);
-        assert_ne!(pick(&mut known, ReadFrom::Leader, Purpose::Change), "a:1");
-        known.return_to("a:1");
+        known.avoid("a:1", Avoided::ByAll);
+        assert_ne!(pick(&mut known, ReadFrom::Leader, Purpose::Write), "a:1");
+        known.stop_avoiding("a:1");
         assert_eq!(pick(&mut known, ReadFrom::Leader, Purpose::Read), "a:1");
-        // Endpoints are asked in their order, the others behind them; one that was left is better than none.
-        for (left, next) in [("b:1", "a:1"), ("a:1", "c:1"), ("c:1", "b:1")] {
-            known.leave(left, Left::ByReads);
+        // Endpoints are tried in order, then the other members. An avoided node is better than none.
+        for (address, next) in [("b:1", "a:1"), ("a:1", "c:1"), ("c:1", "b:1")] {
+            known.avoid(address, Avoided::ByReads);
             assert_eq!(pick(&mut known, ReadFrom::Endpoints, Purpose::Read), next);
         }
     }
 
     #[tokio::test]
-    async fn a_stranger_is_never_picked_and_may_come_home() {
+    async fn a_foreign_address_is_not_picked_until_it_rejoins_the_cluster() {
         let mut known = known();
         let status = |cluster: &str| NodeStatus { cluster_id: cluster.into(), ..NodeStatus::default() };
         for address in ["a:1", "b:1", "c:1"] {
-            assert!(!known.only_strangers());
+            assert!(!known.only_foreign());
             assert!(known.learn(address, status("theirs")).unwrap_err().contains("theirs"));
         }
-        assert!(known.only_strangers());
+        assert!(known.only_foreign());
         for from in [ReadFrom::Leader, ReadFrom::Endpoints, ReadFrom::Spread] {
-            assert_eq!(known.pick(from, None, Purpose::Change), None);
+            assert_eq!(known.pick(from, None, Purpose::Write), None);
         }
-        assert!(known.strangers().unwrap().contains("b:1 belongs to cluster theirs"));
+        assert!(known.foreign().unwrap().contains("b:1 belongs to cluster theirs"));
         known.learn("c:1", status("ours")).unwrap();
-        assert_eq!(known.pick(ReadFrom::Leader, Some("c:1"), Purpose::Change).as_deref(), Some("c:1"));
+        assert_eq!(known.pick(ReadFrom::Leader, Some("c:1"), Purpose::Write).as_deref(), Some("c:1"));
     }
 }

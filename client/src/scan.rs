@@ -1,45 +1,108 @@
-//! A scan as it arrives: one snapshot of one node, chunk by chunk, never held whole.
+//! Streams a range from one snapshot of one node, chunk by chunk.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use calamus_proto::v1::{Entry, Range, ReadPoint, ScanRequest, ScanResponse};
-use futures::stream::{BoxStream, Stream, StreamExt};
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
-use crate::connections::{Node, RunningScan};
+use crate::connections::{Connection, RunningScan};
 use crate::outcome::{Failure, ReadError};
 use crate::raw::ReadAs;
-use crate::retry::Refusal;
+use crate::retry::AttemptError;
+use crate::tree::{KeyValue, ReadInfo};
 
-/// What a scan returns, and how.
+/// A scan that has not started. Created by [`crate::Tree::scan`]. Awaiting it retries and fails as [`crate::Tree::get`] does.
+#[derive(Clone, Debug)]
+#[must_use = "a scan starts only when it is awaited"]
+pub struct Scan {
+    pub(crate) client: Client,
+    pub(crate) tree: String,
+    pub(crate) options: ScanOptions,
+    pub(crate) limit: Option<u64>,
+}
+
+impl Scan {
+    /// Returns at most this many entries.
+    pub fn limit(self, limit: u64) -> Scan {
+        Scan { limit: Some(limit), ..self }
+    }
+
+    /// Returns the entries in descending key order.
+    pub fn reverse(self) -> Scan {
+        Scan { options: ScanOptions { reverse: true, ..self.options }, ..self }
+    }
+
+    /// Omits the values.
+    pub fn keys_only(self) -> Scan {
+        Scan { options: ScanOptions { keys_only: true, ..self.options }, ..self }
+    }
+}
+
+impl IntoFuture for Scan {
+    type Output = Result<Entries, ReadError>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(mut self) -> Self::IntoFuture {
+        match self.limit {
+            // In the protocol, 0 means "no limit".
+            Some(0) => self.options.range = crate::KeyRange::from(.."").0,
+            limit => self.options.limit = limit.unwrap_or(0),
+        }
+        Box::pin(async move { self.client.scan(self.tree, self.options).await.map(Entries) })
+    }
+}
+
+/// The entries of a running scan, all from one snapshot. Also a [`Stream`].
+#[derive(Debug)]
+pub struct Entries(ScanStream);
+
+impl Entries {
+    /// Returns the next entry, or `None` at the end of the range.
+    ///
+    /// # Errors
+    /// If the connection breaks or stalls. The client does not retry, because a retry would read another snapshot.
+    pub async fn next_entry(&mut self) -> Result<Option<KeyValue>, ReadError> {
+        self.try_next().await
+    }
+
+    /// The state that the scan reads.
+    pub fn info(&self) -> ReadInfo {
+        self.0.read_point.clone().into()
+    }
+}
+
+impl Stream for Entries {
+    type Item = Result<KeyValue, ReadError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context).map_ok(KeyValue::from)
+    }
+}
+
+/// The low-level form of [`Scan`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ScanOptions {
-    /// The range; all keys by default. See [`crate::range`].
     pub range: Range,
-    /// The most entries; 0 is no limit.
+    /// 0 for no limit.
     pub limit: u64,
-    /// Backwards.
     pub reverse: bool,
-    /// Leave the values out.
     pub keys_only: bool,
-    /// Linearizable by default.
     pub read: ReadAs,
 }
 
-/// The entries of a scan, in order. All are of one snapshot; so a scan that breaks after its first chunk ends in an error and is
-/// not silently continued at another snapshot.
+/// The low-level form of [`Entries`].
 pub struct ScanStream {
     read_point: ReadPoint,
-    /// So long does it count among those that share a connection.
     _running: RunningScan,
     entries: BoxStream<'static, Result<Entry, ReadError>>,
 }
 
 impl ScanStream {
-    /// Where the read stands.
     pub fn read_point(&self) -> &ReadPoint {
         &self.read_point
     }
@@ -60,20 +123,17 @@ impl Stream for ScanStream {
 }
 
 impl Client {
-    /// Reads a range. Until the first chunk is here, failures are retried as for other reads.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    #[doc(hidden)]
     pub async fn scan(&self, tree: impl Into<String>, options: ScanOptions) -> Result<ScanStream, ReadError> {
         let ScanOptions { range, limit, reverse, keys_only, read } = options;
         let (tree, consistency, at_least) = (tree.into(), read.consistency.into(), Some(read.at_least));
         let request = ScanRequest { tree, range: Some(range), limit, reverse, consistency, keys_only, at_least };
-        let begin = |node: Node, _| {
-            let (request, discovery) = (request.clone(), self.discovery().clone());
+        let begin = |node: Connection, _| {
+            let (request, discovery) = (request.clone(), self.discovery.clone());
             async move {
-                let connected = discovery.nodes.for_scan(&node).await;
-                let (mut kv, running) = connected.map_err(|refusal| Status::unavailable(refusal.failure.message))?;
-                let mut chunks = kv.scan(node.ours(request)).await?.into_inner();
+                let connected = discovery.pool.for_scan(&node).await;
+                let (mut kv, running) = connected.map_err(|error| Status::unavailable(error.failure.message))?;
+                let mut chunks = kv.scan(node.request(request)).await?.into_inner();
                 let first = chunks.message().await?;
                 let first = first.ok_or_else(|| Status::unavailable("the scan ended before its first chunk"))?;
                 Ok((node.address, first, chunks, running))
@@ -82,8 +142,8 @@ impl Client {
         let (address, first, chunks, running) =
             self.read_recent(begin, |(address, first, ..)| (address, first.read_point.as_ref())).await?;
         let read_point = first.read_point.clone().unwrap_or_default();
-        let gap = self.options().attempt_timeout;
-        let first = futures::stream::iter(first.entries.into_iter().map(Ok));
+        let gap = self.options.attempt_timeout;
+        let first = stream::iter(first.entries.into_iter().map(Ok));
         let entries = first.chain(rest(address, chunks, gap)).boxed();
         Ok(ScanStream { read_point, _running: running, entries })
     }
@@ -95,27 +155,18 @@ fn rest(
     chunks: Streaming<ScanResponse>,
     gap: Duration,
 ) -> impl Stream<Item = Result<Entry, ReadError>> + Send + 'static {
-    let next = move |state: Option<(String, Streaming<ScanResponse>)>| async move {
-        let (address, mut chunks) = state?;
-        let chunk: Result<Option<ScanResponse>, Refusal> = match tokio::time::timeout(gap, chunks.message()).await {
-            Ok(Ok(chunk)) => Ok(chunk),
-            Ok(Err(status)) => Err(Refusal::of(&status, &address)),
-            Err(_) => Err(Refusal::silent(&address, gap)),
+    let next = move |(address, mut chunks): (String, Streaming<ScanResponse>)| async move {
+        let chunk = match tokio::time::timeout(gap, chunks.message()).await {
+            Ok(chunk) => chunk.map_err(|status| broken(AttemptError::of(&status, &address).failure))?,
+            Err(_) => return Err(broken(AttemptError::silent(&address, gap).failure)),
         };
-        match chunk {
-            Ok(None) => None,
-            Ok(Some(chunk)) => {
-                let entries: Vec<_> = chunk.entries.into_iter().map(Ok).collect();
-                Some((futures::stream::iter(entries), Some((address, chunks))))
-            }
-            Err(refusal) => Some((futures::stream::iter(vec![Err(broken(refusal.failure))]), None)),
-        }
+        Ok(chunk.map(|chunk| (stream::iter(chunk.entries.into_iter().map(Ok)), (address, chunks))))
     };
-    futures::stream::unfold(Some((address, chunks)), next).flatten()
+    stream::try_unfold((address, chunks), next).try_flatten()
 }
 
 fn broken(failure: Failure) -> ReadError {
-    let message = format!("the scan broke off: {}; begin it again after the last key received", failure.message);
+    let message = format!("the scan broke off: {}; start a new scan after the last key received", failure.message);
     let code = if failure.code == Code::Ok { Code::Unavailable } else { failure.code };
     ReadError(Failure { message, code, ..failure })
 }

@@ -1,5 +1,5 @@
-//! A node whose answers are a script, on a real socket, for the tests of this crate. It runs in a runtime of its own, so that
-//! ending it cuts its connections as `kill -9` does.
+//! A scripted node on a real socket. It has its own runtime, so that stopping it breaks its connections as `kill -9`
+//! does.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpListener};
@@ -23,23 +23,23 @@ use tonic::{Code, Request, Response, Status};
 /// What the node does with the next call.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// Works.
+    /// Succeeds.
     Ok,
     /// An error with a detail.
     Refuse { unknown: bool, reason: &'static str, leader: String, retryable: bool },
     /// The process dies after it received the call.
     Die,
-    /// No answer ever.
+    /// Never responds.
     Hang,
-    /// Works, after this time.
+    /// Succeeds after this delay.
     Late(Duration),
     /// The guards do not hold.
     GuardsFail,
-    /// An answer without content.
+    /// An empty response.
     Empty,
-    /// A scan that breaks after so many chunks.
+    /// A scan that breaks after this many chunks.
     BreakAfter(usize),
-    /// A scan without an end, of a mebibyte in each chunk.
+    /// An endless scan with 1 MiB per chunk.
     Endless,
 }
 
@@ -51,13 +51,13 @@ pub fn refuse(unknown: bool, reason: &'static str, leader: &str, retryable: bool
 pub struct Script {
     pub answers: VecDeque<Answer>,
     pub txns: Vec<TxnRequest>,
-    /// For which cluster each of them was sent.
-    pub meant: Vec<String>,
+    /// The cluster id sent with each transaction.
+    pub cluster_ids: Vec<String>,
     pub resolves: Vec<ResolveRequest>,
-    /// What is said to be committed of what is resolved; else nothing is.
+    /// The response that `Resolve` reports as committed.
     pub resolved: Option<TxnResponse>,
     pub reads: usize,
-    /// What the next watches tell before they break.
+    /// The messages that each of the next watches sends before it breaks.
     pub watches: VecDeque<Vec<WatchResponse>>,
     pub watch_requests: Vec<WatchRequest>,
     pub status: NodeStatus,
@@ -65,7 +65,6 @@ pub struct Script {
     pub quorum: Option<Quorum>,
 }
 
-/// The node.
 pub struct Fake {
     pub address: String,
     pub script: Arc<Mutex<Script>>,
@@ -115,14 +114,14 @@ impl Drop for Fake {
     }
 }
 
-/// So many nodes of one cluster; the first leads in term 1.
+/// Starts `count` nodes. The first leads in term 1.
 pub fn cluster(count: usize) -> Vec<Fake> {
     let fakes: Vec<Fake> = (0..count).map(|_| Fake::start()).collect();
     lead(&fakes, 0, 1, "cluster-1");
     fakes
 }
 
-/// All nodes say from now on that this one leads.
+/// Makes all nodes report this leader.
 pub fn lead(fakes: &[Fake], leader: usize, term: u64, cluster_id: &str) {
     let status = |(n, fake): (usize, &Fake)| NodeStatus {
         name: format!("n{}", n + 1),
@@ -160,7 +159,7 @@ fn serve(listener: TcpListener, service: Service, killed: &Receiver<()>) {
             .unwrap();
     });
     let _ = killed.recv();
-    // Waits until the listener is gone: who connects behind the end must be refused.
+    // Wait until the listener is closed, so that later connections are refused.
     runtime.shutdown_timeout(Duration::from_secs(10));
 }
 
@@ -210,8 +209,8 @@ impl Kv for Service {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let txn_id = {
             let mut script = self.script.lock().unwrap();
-            let meant = request.metadata().get("calamus-cluster").map_or("", |value| value.to_str().unwrap());
-            script.meant.push(meant.to_owned());
+            let cluster_ids = request.metadata().get("calamus-cluster").map_or("", |value| value.to_str().unwrap());
+            script.cluster_ids.push(cluster_ids.to_owned());
             script.txns.push(request.into_inner());
             script.txns.len() as u64
         };

@@ -1,4 +1,4 @@
-//! Sessions against scripted nodes: what is sent, and what the application is told.
+//! Sessions against scripted nodes: the requests sent, and the outcomes reported.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn put() -> Txn {
     Txn::new().put("t", "k", "v")
 }
 
-/// How the copies that arrived were named: sequence and lowest unanswered.
+/// The sequence and the lowest unanswered sequence of each copy received.
 fn copies(fake: &Fake) -> Vec<(u64, u64)> {
     let script = fake.script.lock().unwrap();
     let named = script.txns.iter().map(|txn| txn.session.expect("of a session"));
@@ -39,7 +39,7 @@ fn resolves(fake: &Fake) -> usize {
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_is_asked_for_again_as_the_same_sequence() {
+async fn an_unknown_outcome_is_retried_with_the_same_sequence() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     assert_eq!((session.id(), session.ttl()), (7, Duration::from_secs(60)));
@@ -48,11 +48,11 @@ async fn an_unknown_outcome_is_asked_for_again_as_the_same_sequence() {
     assert_eq!((done.attempts, done.unknown_attempts), (3, 2));
     session.txn(put()).await.unwrap();
     assert_eq!(copies(&fakes[0]), [(1, 1), (1, 1), (1, 1), (2, 2)]);
-    assert_eq!(resolves(&fakes[0]), 0, "the answer has a txn id: it stands in the log");
+    assert_eq!(resolves(&fakes[0]), 0, "the answer has a txn id: it is in the log");
 }
 
 #[tokio::test]
-async fn guards_that_fail_are_believed_at_once_if_no_copy_is_under_way() {
+async fn failed_guards_are_final_if_no_copy_is_in_flight() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     fakes[0].answer([refuse(false, "refused", "", true), Answer::GuardsFail]);
@@ -61,7 +61,7 @@ async fn guards_that_fail_are_believed_at_once_if_no_copy_is_under_way() {
 }
 
 #[tokio::test]
-async fn guards_that_fail_behind_a_lost_answer_are_resolved() {
+async fn guards_that_fail_after_a_lost_response_are_resolved() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     let lost = || [refuse(true, "timeout", "", false), Answer::GuardsFail];
@@ -77,7 +77,7 @@ async fn guards_that_fail_behind_a_lost_answer_are_resolved() {
 }
 
 #[tokio::test]
-async fn a_run_beside_another_believes_no_answer_without_a_txn_id() {
+async fn a_concurrent_run_resolves_a_response_without_a_txn_id() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     let pending = session.begin(put()).await.unwrap();
@@ -92,8 +92,8 @@ async fn a_run_beside_another_believes_no_answer_without_a_txn_id() {
     }
     fakes[0].answer([Answer::GuardsFail]);
     assert!(!pending.run().await.unwrap().guards_held);
-    assert_eq!(resolves(&fakes[0]), 1, "the other copy might have met another state");
-    // Whoever gives a run up leaves its copy under way.
+    assert_eq!(resolves(&fakes[0]), 1, "the other copy could find different data");
+    // A cancelled run leaves its copy in flight.
     other.abort();
     assert!(other.await.is_err());
     fakes[0].answer([refuse(false, "disk_full", "", false)]);
@@ -113,7 +113,7 @@ async fn a_refusal_is_not_committed_only_when_no_copy_can_come_after_it() {
     assert_eq!(resolves(&fakes[0]), 1);
     fakes[0].answer([refuse(true, "timeout", "", false), refuse(false, "resolved", "", false)]);
     assert_eq!(Outcome::of(&session.txn(put()).await), Outcome::NotCommitted);
-    assert_eq!(resolves(&fakes[0]), 1, "it stands in the log already");
+    assert_eq!(resolves(&fakes[0]), 1, "it is in the log already");
     assert!(session.unanswered().is_empty());
 }
 
@@ -123,11 +123,11 @@ async fn at_the_deadline_the_outcome_is_unknown_and_can_be_asked_for_later() {
     let (_, session) = session(&fakes).await;
     fakes[0].answer((0..1000).map(|_| refuse(false, "no_leader", "", true)));
     let result = session.txn(put().deadline(Duration::from_millis(300))).await;
-    assert_eq!(Outcome::of(&result), Outcome::Unknown, "a copy that was delivered twice may be under way");
+    assert_eq!(Outcome::of(&result), Outcome::Unknown, "a copy that was delivered twice may be in flight");
     fakes[0].script.lock().unwrap().answers.clear();
     session.txn(put()).await.unwrap();
     let [pending] = session.unanswered().try_into().unwrap();
-    assert_eq!((pending.sequence(), copies(&fakes[0]).last()), (1, Some(&(2, 1))), "it holds the lowest back");
+    assert_eq!((pending.sequence(), copies(&fakes[0]).last()), (1, Some(&(2, 1))), "sequence 1 is still unanswered");
     assert_eq!(pending.resolve().await.unwrap(), None);
     session.answered(1);
     session.txn(put()).await.unwrap();
@@ -135,11 +135,11 @@ async fn at_the_deadline_the_outcome_is_unknown_and_can_be_asked_for_later() {
 }
 
 #[tokio::test]
-async fn what_was_never_sent_is_not_committed() {
+async fn an_unsent_transaction_is_not_committed() {
     let mut fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     fakes[0].end();
-    // The connection that there was is found to be broken when something is sent on it.
+    // The client notices the broken connection only when it sends on it.
     let broken = session.txn(put().deadline(Duration::from_millis(300))).await;
     assert_eq!(Outcome::of(&broken), Outcome::Unknown);
     let result = session.txn(put().deadline(Duration::from_millis(300))).await;
@@ -157,20 +157,20 @@ async fn a_session_that_is_gone_is_unknown_at_once() {
 }
 
 #[tokio::test]
-async fn another_process_goes_on_from_the_state() {
+async fn another_process_resumes_from_the_state() {
     let fakes = cluster(1);
     let (client, session) = session(&fakes).await;
     session.txn(put()).await.unwrap();
     let pending = session.begin(put()).await.unwrap();
     let text = serde_json::to_string(&session.state()).unwrap();
-    // Sent, and the process dies before the answer comes.
+    // The process sends the transaction and dies before the response arrives.
     fakes[0].answer([Answer::Hang]);
     assert!(tokio::time::timeout(Duration::from_millis(200), pending.run()).await.is_err());
 
     let resumed = client.resume(&serde_json::from_str(&text).unwrap()).unwrap();
     let [again] = resumed.unanswered().try_into().unwrap();
     assert_eq!((again.sequence(), again.request()), (2, pending.request()));
-    // The copy of the process that died counts as under way.
+    // The dead process's copy counts as in flight.
     fakes[0].answer([Answer::GuardsFail]);
     assert!(!again.run().await.unwrap().guards_held);
     assert_eq!(resolves(&fakes[0]), 1);
@@ -180,7 +180,7 @@ async fn another_process_goes_on_from_the_state() {
 }
 
 #[tokio::test]
-async fn a_state_that_is_not_understood_is_refused() {
+async fn a_malformed_state_is_rejected() {
     let fakes = cluster(1);
     let (client, session) = session(&fakes).await;
     let _pending = session.begin(put()).await.unwrap();
@@ -212,11 +212,11 @@ async fn a_window_that_is_full_waits_for_answers() {
     });
     session.answered(1);
     assert_eq!(waiting.await.unwrap(), 257);
-    assert!(taken[0].run().await.is_err(), "it was said to be answered");
+    assert!(taken[0].run().await.is_err(), "it is marked as answered");
 }
 
 #[tokio::test]
-async fn what_only_reads_takes_no_part() {
+async fn a_read_only_transaction_bypasses_the_session() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     session.txn(Txn::new().get("t", "k")).await.unwrap();

@@ -1,8 +1,8 @@
-//! The last known nodes of a cluster in a file, so that a client that is started when the addresses it was given are gone
-//! still finds the cluster.
+//! The topology file keeps the last known members, so that a client finds its cluster after the configured addresses
+//! are gone.
 //!
-//! The file is JSON. It is replaced as a whole: written beside, synced, renamed. What a node says of members and leader is believed
-//! over it. Which cluster it is, the file says: a client that has it never writes into another one.
+//! The file is JSON, and is replaced atomically. Its members and leader are only hints. Its cluster id is binding: a
+//! client that has the file never writes to another cluster.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -10,62 +10,62 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// The version of the file's form.
+/// The version of the file format.
 const FORMAT: u32 = 1;
 
-/// What is known of a cluster.
+/// The known members and leader of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     format: u32,
-    /// The cluster; empty if no node has said it yet.
+    /// Empty until a node has reported it.
     pub cluster_id: String,
-    /// Its nodes in order of name.
+    /// The members, sorted by name.
     pub nodes: Vec<KnownNode>,
-    /// The address of the leader last heard of.
+    /// The address of the last known leader.
     pub leader: Option<String>,
 }
 
 /// A node of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KnownNode {
-    /// What the operator calls it.
+    /// The node's name.
     pub name: String,
     /// HOST:PORT.
     pub address: String,
-    /// Whether it has a vote.
+    /// Whether the node is a voter.
     pub voter: bool,
 }
 
 /// Why the file could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum TopologyError {
-    /// The file system refused.
+    /// An I/O operation failed.
     #[error("topology file {}: cannot {doing}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What was being done.
+        /// The operation.
         doing: &'static str,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
-    /// The bytes are not a topology, or one of another cluster than the nodes that answer.
+    /// The file is damaged, or belongs to another cluster than the responding nodes.
     #[error("topology file {}: {what}", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it, and where; and what to do.
+        /// The problem and its remedy.
         what: String,
     },
 }
 
 impl Topology {
-    /// What was learnt of a cluster.
+    /// Creates a topology in the current file format.
     pub fn new(cluster_id: String, nodes: Vec<KnownNode>, leader: Option<String>) -> Topology {
         Topology { format: FORMAT, cluster_id, nodes, leader }
     }
 
-    /// Reads the file; `None` if it is not there.
+    /// Reads the file, or returns `None` if it does not exist.
     ///
     /// # Errors
     /// If it cannot be read, or does not hold a topology.
@@ -86,20 +86,20 @@ impl Topology {
         Ok(Some(topology))
     }
 
-    /// Replaces the file: a reader sees the old or the new one, also after a crash.
+    /// Replaces the file atomically: even after a crash, it has the old or the new content.
     ///
     /// # Errors
-    /// If a file cannot be written, synced or renamed; the old one is then still there.
+    /// If writing, syncing or renaming fails. The old file is then unchanged.
     pub fn save(&self, path: &Path) -> Result<(), TopologyError> {
         let failed = |doing| move |source| TopologyError::Io { path: path.to_owned(), doing, source };
         let mut name = path.file_name().unwrap_or_default().to_owned();
-        // Two processes may share the file: each writes beside it under a name of its own.
+        // Processes may share the file, so each uses its own temporary name.
         name.push(format!(".{}.new", std::process::id()));
-        let beside = path.with_file_name(name);
+        let temporary = path.with_file_name(name);
         let text = serde_json::to_vec_pretty(self).expect("strings and booleans encode");
-        let mut file = File::create(&beside).map_err(failed("make a new one beside"))?;
-        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed("write a new one beside"))?;
-        fs::rename(&beside, path).map_err(failed("put the new one in place"))
+        let mut file = File::create(&temporary).map_err(failed("create a temporary file"))?;
+        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed("write a temporary file"))?;
+        fs::rename(&temporary, path).map_err(failed("rename the temporary file"))
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_saved_is_loaded_and_nothing_else_is_left() {
+    fn a_topology_round_trips_and_leaves_no_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("topology.json");
         assert!(Topology::load(&path).unwrap().is_none());
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_bytes_are_named_and_no_panic() {
+    fn a_damaged_file_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("topology.json");
         let good = serde_json::to_string(&Topology::new("c".into(), vec![], None)).unwrap();
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_an_error_that_names_the_file() {
+    fn a_missing_folder_is_an_error_that_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let error = Topology::default().save(&dir.path().join("no/such/t.json")).unwrap_err();
         assert!(error.to_string().contains("no/such/t.json"), "{error}");

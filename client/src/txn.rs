@@ -1,51 +1,130 @@
-//! Builds a transaction: guards, then operations if all of them hold, else other operations.
+//! Builds a transaction from guards and operations.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
-use bytes::Bytes;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{self, Guard, Operation, Range, TxnRequest, guard::Condition, version_compare::Operator};
+use calamus_proto::v1::{self, Operation, TxnRequest, guard::Condition, version_compare::Operator};
 
-/// How a version guard compares.
+use crate::key_range::{KeyRange, copy};
+
+/// How [`Guard::version`] compares a key's version with the given one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
-    /// The key's version is this number.
+    /// That transaction last wrote the key.
     Equal,
-    /// It is another one.
+    /// That transaction did not last write the key.
     NotEqual,
-    /// It is lower: the key was not written since before that transaction.
+    /// The key was last written before that transaction.
     Less,
-    /// It is higher.
+    /// The key was last written after that transaction.
     Greater,
 }
 
-/// Ranges of keys.
-pub mod range {
-    use bytes::Bytes;
-    use calamus_proto::v1::Range;
+/// A condition on one key, for [`Txn::when`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Guard(pub(crate) v1::Guard);
 
-    /// All keys.
-    pub fn all() -> Range {
-        Range::default()
+impl Guard {
+    /// Holds if the key exists.
+    pub fn exists(tree: impl Into<String>, key: impl AsRef<[u8]>) -> Guard {
+        Guard::new(tree, key, Condition::Exists(true))
     }
 
-    /// Keys k with `start <= k < end`; an empty `end` means no upper bound.
-    pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Range {
-        Range { start: start.into(), end: end.into(), prefix: Bytes::new() }
+    /// Holds if the key does not exist.
+    pub fn missing(tree: impl Into<String>, key: impl AsRef<[u8]>) -> Guard {
+        Guard::new(tree, key, Condition::Exists(false))
     }
 
-    /// Keys that begin with `prefix`.
-    pub fn prefix(prefix: impl Into<Bytes>) -> Range {
-        Range { prefix: prefix.into(), ..Range::default() }
+    /// Holds if the key has exactly this value.
+    pub fn value(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Guard {
+        Guard::new(tree, key, Condition::ValueEquals(copy(value)))
+    }
+
+    /// Compares the key's [version](crate::KeyValue::version) with `version`. A missing key compares as version 0.
+    pub fn version(tree: impl Into<String>, key: impl AsRef<[u8]>, compare: Compare, version: u64) -> Guard {
+        let operator = match compare {
+            Compare::Equal => Operator::Equal,
+            Compare::NotEqual => Operator::NotEqual,
+            Compare::Less => Operator::Less,
+            Compare::Greater => Operator::Greater,
+        };
+        Guard::new(tree, key, Condition::Version(v1::VersionCompare { operator: operator.into(), version }))
+    }
+
+    fn new(tree: impl Into<String>, key: impl AsRef<[u8]>, condition: Condition) -> Guard {
+        Guard(v1::Guard { tree: tree.into(), key: copy(key), condition: Some(condition) })
     }
 }
 
-/// A transaction being built. Nothing is sent before [`crate::Client::txn`].
+/// An operation, for [`Txn::then`] and [`Txn::or_else`]. It sees the effects of the operations before it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Op(pub(crate) Kind);
+
+impl Op {
+    /// Writes a value. Creates the tree if it is missing.
+    pub fn put(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
+        Op(Kind::Put(v1::Put { tree: tree.into(), key: copy(key), value: copy(value), tree_must_exist: false }))
+    }
+
+    /// Writes a value. Fails the transaction if the tree is missing.
+    pub fn put_existing_tree(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
+        Op(Kind::Put(v1::Put { tree: tree.into(), key: copy(key), value: copy(value), tree_must_exist: true }))
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete(tree: impl Into<String>, key: impl AsRef<[u8]>) -> Op {
+        Op(Kind::Delete(v1::Delete { tree: tree.into(), key: copy(key) }))
+    }
+
+    /// Deletes a range. Blocks other transactions for about 0.1 s per GB, unlike [`crate::Tree::delete_range`].
+    pub fn delete_range(tree: impl Into<String>, range: impl Into<KeyRange>) -> Op {
+        Op(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range.into().0) }))
+    }
+
+    /// Reads a key.
+    pub fn get(tree: impl Into<String>, key: impl AsRef<[u8]>) -> Op {
+        Op(Kind::Get(v1::GetOperation { tree: tree.into(), key: copy(key) }))
+    }
+
+    /// Reads up to `limit` entries of a range. The default and maximum is 1,000.
+    pub fn scan(tree: impl Into<String>, range: impl Into<KeyRange>, limit: Option<NonZeroU32>, reverse: bool) -> Op {
+        let limit = limit.map_or(0, NonZeroU32::get);
+        Op(Kind::Scan(v1::ScanOperation { tree: tree.into(), range: Some(range.into().0), limit, reverse }))
+    }
+
+    /// Adds to a signed 64-bit integer (8 bytes, little endian). A missing key counts as 0. Overflow fails the transaction.
+    pub fn add(tree: impl Into<String>, key: impl AsRef<[u8]>, amount: i64) -> Op {
+        Op(Kind::Add(v1::Add { tree: tree.into(), key: copy(key), amount }))
+    }
+
+    /// Writes a value under `prefix` followed by the next number (8 bytes, big endian), starting at 1.
+    pub fn put_next(tree: impl Into<String>, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
+        Op(Kind::PutNext(v1::PutNext { tree: tree.into(), prefix: copy(prefix), value: copy(value) }))
+    }
+
+    /// Creates an empty tree, unless the tree exists.
+    pub fn create_tree(tree: impl Into<String>) -> Op {
+        Op(Kind::CreateTree(v1::CreateTree { tree: tree.into() }))
+    }
+
+    /// Drops a tree with all its entries.
+    pub fn drop_tree(tree: impl Into<String>) -> Op {
+        Op(Kind::DropTree(v1::DropTree { tree: tree.into() }))
+    }
+
+    /// Renames a tree.
+    pub fn rename_tree(tree: impl Into<String>, new_name: impl Into<String>) -> Op {
+        Op(Kind::RenameTree(v1::RenameTree { tree: tree.into(), new_name: new_name.into() }))
+    }
+}
+
+/// An atomic transaction on any number of trees. Run it with [`crate::Client::txn`] or [`crate::Session::txn`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Txn {
     pub(crate) request: TxnRequest,
-    idempotent: bool,
-    deadline: Option<Duration>,
+    pub(crate) idempotent: bool,
+    pub(crate) deadline: Option<Duration>,
 }
 
 impl Txn {
@@ -54,158 +133,46 @@ impl Txn {
         Txn::default()
     }
 
-    /// A transaction from the message that travels.
-    pub fn from_request(request: TxnRequest) -> Txn {
-        Txn { request, ..Txn::default() }
-    }
-
-    /// The message that travels.
+    /// Adds a guard. All guards are checked before any operation runs.
     #[must_use]
-    pub fn request(&self) -> &TxnRequest {
-        &self.request
-    }
-
-    /// Holds if the key exists.
-    #[must_use]
-    pub fn guard_exists(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
-        self.guard(tree, key, Condition::Exists(true))
-    }
-
-    /// Holds if the key does not exist.
-    #[must_use]
-    pub fn guard_missing(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
-        self.guard(tree, key, Condition::Exists(false))
-    }
-
-    /// Holds if the key's value is exactly this.
-    #[must_use]
-    pub fn guard_value(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
-        self.guard(tree, key, Condition::ValueEquals(value.into()))
-    }
-
-    /// Holds if the key's version compares so with `version`. A missing key has version 0.
-    #[must_use]
-    pub fn guard_version(self, tree: impl Into<String>, key: impl Into<Bytes>, compare: Compare, version: u64) -> Txn {
-        let operator = match compare {
-            Compare::Equal => Operator::Equal,
-            Compare::NotEqual => Operator::NotEqual,
-            Compare::Less => Operator::Less,
-            Compare::Greater => Operator::Greater,
-        };
-        self.guard(tree, key, Condition::Version(v1::VersionCompare { operator: operator.into(), version }))
-    }
-
-    fn guard(mut self, tree: impl Into<String>, key: impl Into<Bytes>, condition: Condition) -> Txn {
-        self.request.guards.push(Guard { tree: tree.into(), key: key.into(), condition: Some(condition) });
+    pub fn when(mut self, guard: Guard) -> Txn {
+        self.request.guards.push(guard.0);
         self
     }
 
-    /// Writes a value. The tree is made if it is not there.
+    /// Adds an operation that runs if all guards hold.
     #[must_use]
-    pub fn put(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
-        let (tree, key, value) = (tree.into(), key.into(), value.into());
-        self.operation(Kind::Put(v1::Put { tree, key, value, tree_must_exist: false }))
-    }
-
-    /// Writes a value into a tree that must be there.
-    #[must_use]
-    pub fn put_existing_tree(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
-        let (tree, key, value) = (tree.into(), key.into(), value.into());
-        self.operation(Kind::Put(v1::Put { tree, key, value, tree_must_exist: true }))
-    }
-
-    /// Deletes a key; nothing if it is not there.
-    #[must_use]
-    pub fn delete(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
-        self.operation(Kind::Delete(v1::Delete { tree: tree.into(), key: key.into() }))
-    }
-
-    /// Deletes all keys of a range; see [`range`].
-    #[must_use]
-    pub fn delete_range(self, tree: impl Into<String>, range: Range) -> Txn {
-        self.operation(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range) }))
-    }
-
-    /// Reads a key, as of this place in the transaction.
-    #[must_use]
-    pub fn get(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
-        self.operation(Kind::Get(v1::GetOperation { tree: tree.into(), key: key.into() }))
-    }
-
-    /// Reads a range, as of this place in the transaction; `limit` 0 is 1,000, which is also the most.
-    #[must_use]
-    pub fn scan(self, tree: impl Into<String>, range: Range, limit: u32, reverse: bool) -> Txn {
-        self.operation(Kind::Scan(v1::ScanOperation { tree: tree.into(), range: Some(range), limit, reverse }))
-    }
-
-    /// Adds to a signed 64-bit integer (8 bytes, little endian). A missing key counts as 0; overflow is refused.
-    #[must_use]
-    pub fn add(self, tree: impl Into<String>, key: impl Into<Bytes>, amount: i64) -> Txn {
-        self.operation(Kind::Add(v1::Add { tree: tree.into(), key: key.into(), amount }))
-    }
-
-    /// Writes a value under `prefix` followed by the next number (8 bytes, big endian); the first is 1.
-    #[must_use]
-    pub fn put_next(self, tree: impl Into<String>, prefix: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
-        let (tree, prefix, value) = (tree.into(), prefix.into(), value.into());
-        self.operation(Kind::PutNext(v1::PutNext { tree, prefix, value }))
-    }
-
-    /// Makes an empty tree; nothing if it is there.
-    #[must_use]
-    pub fn create_tree(self, tree: impl Into<String>) -> Txn {
-        self.operation(Kind::CreateTree(v1::CreateTree { tree: tree.into() }))
-    }
-
-    /// Drops a tree with all it holds.
-    #[must_use]
-    pub fn drop_tree(self, tree: impl Into<String>) -> Txn {
-        self.operation(Kind::DropTree(v1::DropTree { tree: tree.into() }))
-    }
-
-    /// Gives a tree another name.
-    #[must_use]
-    pub fn rename_tree(self, tree: impl Into<String>, new_name: impl Into<String>) -> Txn {
-        self.operation(Kind::RenameTree(v1::RenameTree { tree: tree.into(), new_name: new_name.into() }))
-    }
-
-    fn operation(mut self, kind: Kind) -> Txn {
-        self.request.operations.push(Operation { kind: Some(kind) });
+    pub fn then(mut self, op: Op) -> Txn {
+        self.request.operations.push(Operation { kind: Some(op.0) });
         self
     }
 
-    /// The operations to run if a guard does not hold. Guards within are ignored.
+    /// Adds an operation that runs if any guard fails.
     #[must_use]
-    pub fn otherwise(mut self, build: impl FnOnce(Txn) -> Txn) -> Txn {
-        self.request.otherwise = build(Txn::new()).request.operations;
+    pub fn or_else(mut self, op: Op) -> Txn {
+        self.request.otherwise.push(Operation { kind: Some(op.0) });
         self
     }
 
-    /// Says that running this transaction twice does no harm, so that the client sends it again after an unknown outcome.
-    /// Between the two runs others may have written the same keys: what they wrote is then overwritten.
+    /// Declares that running the transaction twice is harmless, so the client retries it after an unknown outcome. The
+    /// second run may overwrite what other clients wrote after the first.
     #[must_use]
     pub fn idempotent(mut self) -> Txn {
         self.idempotent = true;
         self
     }
 
-    /// How long the whole call may take, in place of [`crate::Options::deadline`].
+    /// Overrides [`crate::Options::deadline`] for this transaction.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Txn {
         self.deadline = Some(deadline);
         self
     }
 
-    pub(crate) fn own_deadline(&self) -> Option<Duration> {
-        self.deadline
-    }
-
-    /// Whether a second run after an unknown outcome is harmless: the application said so, or nothing can change.
     pub(crate) fn may_run_twice(&self) -> bool {
         self.idempotent || self.only_reads()
     }
 
-    /// Whether it can change nothing.
     pub(crate) fn only_reads(&self) -> bool {
         let reads = |operation: &Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_)));
         self.request.operations.iter().all(reads) && self.request.otherwise.iter().all(reads)
@@ -215,16 +182,17 @@ impl Txn {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::range;
 
     #[test]
     fn the_builder_keeps_the_order_of_guards_and_operations() {
         let txn = Txn::new()
-            .guard_exists("t", "a")
-            .guard_version("t", "b", Compare::Less, 7)
-            .put("t", "a", "1")
-            .delete_range("t", range::prefix("x"))
-            .add("t", "n", -3)
-            .otherwise(|t| t.get("t", "a").guard_missing("t", "ignored"));
+            .when(Guard::exists("t", "a"))
+            .when(Guard::version("t", "b", Compare::Less, 7))
+            .then(Op::put("t", "a", "1"))
+            .then(Op::delete_range("t", KeyRange::prefix("x")))
+            .then(Op::add("t", "n", -3))
+            .or_else(Op::get("t", "a"));
         assert_eq!(txn.request.guards.len(), 2);
         assert_eq!(txn.request.guards[0].condition, Some(Condition::Exists(true)));
         let version = v1::VersionCompare { operator: Operator::Less.into(), version: 7 };
@@ -237,10 +205,10 @@ mod tests {
     }
 
     #[test]
-    fn only_reads_and_what_is_said_to_be_idempotent_may_run_twice() {
+    fn only_reads_and_idempotent_transactions_may_run_twice() {
         assert!(Txn::new().get("t", "a").scan("t", range::all(), 0, false).may_run_twice());
-        assert!(!Txn::new().put("t", "a", "1").may_run_twice(), "another's write in between would be lost");
-        assert!(!Txn::new().get("t", "a").otherwise(|t| t.delete("t", "a")).may_run_twice());
+        assert!(!Txn::new().put("t", "a", "1").may_run_twice(), "a concurrent write would be lost");
+        assert!(!Txn::new().get("t", "a").or_else(Op::delete("t", "a")).may_run_twice());
         assert!(Txn::new().put("t", "a", "1").idempotent().may_run_twice());
     }
 }

@@ -1,6 +1,6 @@
-//! What a call waits for: found out beside a call that takes long, told, and put into the error if the call fails.
+//! Diagnoses why a call is slow, reports the reason, and keeps it for the call's error message.
 //!
-//! Many calls that wait at once look once. What is found is told when it is new.
+//! Concurrent calls share one diagnosis. A reason is reported only when it changes.
 
 use std::fmt;
 use std::pin::pin;
@@ -12,22 +12,22 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::discovery::{Discovery, strange};
+use crate::discovery::{Discovery, only_foreign_message};
 
-/// How long a call takes before it looks why.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How often a call that still waits looks again.
-const LOOK_AGAIN: Duration = Duration::from_secs(3);
-/// How long a node may take to ask all others for their status.
+/// How long a call runs before the first diagnosis.
+const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
+/// The interval between further diagnoses.
+const DIAGNOSE_EVERY: Duration = Duration::from_secs(3);
+/// The time limit for a node to collect the status of all members.
 const VIEW_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What the calls of a client wait for.
+/// Why a client's calls are waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waiting {
-    /// Why, as a word that stays the same.
+    /// The reason, for programs.
     pub reason: WaitingReason,
-    /// What it is, with names and addresses of the nodes that matter.
+    /// The reason for people, with the names and addresses of the nodes involved.
     pub message: String,
 }
 
@@ -39,13 +39,13 @@ pub enum WaitingReason {
     Unreachable,
     /// Another cluster answers at every address.
     OtherCluster,
-    /// Too few voters answer each other.
+    /// Too few voters can reach each other.
     NoQuorum,
-    /// Enough voters are there, and none leads yet.
+    /// There is a quorum, but no leader yet.
     NoLeader,
-    /// The nodes refuse it for now.
+    /// The cluster rejects the call temporarily.
     Refused,
-    /// The cluster is whole, and its answer takes long.
+    /// The cluster is healthy, but the call takes long.
     Slow,
 }
 
@@ -55,50 +55,48 @@ impl fmt::Display for Waiting {
     }
 }
 
-/// Whom to tell.
-type Tell = Arc<dyn Fn(&Waiting) + Send + Sync>;
+impl Waiting {
+    pub(crate) fn log(&self) {
+        match self.reason {
+            WaitingReason::Slow => tracing::debug!("waiting: {self}"),
+            _ => tracing::warn!("waiting: {self}"),
+        }
+    }
+}
 
-/// What is known of why calls wait.
-pub(crate) struct Waits {
-    tell: Tell,
-    /// Held by the call that looks; when that was last.
-    looking: tokio::sync::Mutex<Option<Instant>>,
+/// The latest diagnosis, and the callback that reports it.
+pub(crate) struct Diagnostics {
+    report: Box<dyn Fn(&Waiting) + Send + Sync>,
+    /// When the last diagnosis ended. Locked while one runs.
+    diagnosed_at: tokio::sync::Mutex<Option<Instant>>,
     found: Mutex<Option<(Instant, Waiting)>>,
-    /// The last refusal that may pass.
+    /// The last retryable error.
     refused: Mutex<Option<(Instant, String)>>,
 }
 
-impl fmt::Debug for Waits {
+impl fmt::Debug for Diagnostics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Waits").field("found", &self.found).finish_non_exhaustive()
     }
 }
 
-impl Waits {
-    pub fn new(tell: impl Fn(&Waiting) + Send + Sync + 'static) -> Waits {
-        let (looking, found, refused) = (tokio::sync::Mutex::default(), Mutex::default(), Mutex::default());
-        Waits { tell: Arc::new(tell), looking, found, refused }
+impl Diagnostics {
+    pub fn new(report: impl Fn(&Waiting) + Send + Sync + 'static) -> Diagnostics {
+        let (diagnosed_at, found, refused) = (tokio::sync::Mutex::default(), Mutex::default(), Mutex::default());
+        Diagnostics { report: Box::new(report), diagnosed_at, found, refused }
     }
 
-    /// In the log: of what is wrong, a warning.
-    pub fn logged() -> Waits {
-        Waits::new(|waiting| match waiting.reason {
-            WaitingReason::Slow => tracing::debug!("waiting: {waiting}"),
-            _ => tracing::warn!("waiting: {waiting}"),
-        })
-    }
-
-    /// Takes note of a refusal that may pass.
+    /// Records a retryable error.
     pub fn refused(&self, message: &str) {
         *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), message.to_owned()));
     }
 
-    /// What was found since then, unless it only says that an answer takes long.
+    /// The reason diagnosed since `begun`, if it adds anything to the call's own error.
     pub fn found_since(&self, begun: Instant) -> Option<Waiting> {
         let found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, waiting) = found.as_ref()?;
-        let tells = !matches!(waiting.reason, WaitingReason::Slow | WaitingReason::Refused);
-        (*at >= begun && tells).then(|| waiting.clone())
+        let is_useful = !matches!(waiting.reason, WaitingReason::Slow | WaitingReason::Refused);
+        (*at >= begun && is_useful).then(|| waiting.clone())
     }
 
     fn note(&self, waiting: Option<Waiting>) {
@@ -107,44 +105,45 @@ impl Waits {
         *found = waiting.clone().map(|waiting| (Instant::now(), waiting));
         drop(found);
         if let Some(waiting) = waiting.filter(|waiting| known.as_ref() != Some(waiting)) {
-            (self.tell)(&waiting);
+            (self.report)(&waiting);
         }
     }
 }
 
 impl Discovery {
-    /// Runs a call. If it takes long, finds out meanwhile what it waits for, and tells that.
-    pub async fn told<T>(self: &Arc<Self>, call: impl Future<Output = T>) -> T {
+    /// Runs a call. If it is slow, diagnoses and reports the reason concurrently.
+    pub async fn with_diagnosis<T>(self: &Arc<Self>, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
-        if let Ok(done) = timeout(PATIENCE, &mut call).await {
+        if let Ok(done) = timeout(DIAGNOSE_AFTER, &mut call).await {
             return done;
         }
-        let look = async {
+        let diagnose = async {
             for times in 0_u32.. {
-                self.look(times > 0).await;
-                sleep(LOOK_AGAIN).await;
+                self.diagnose(times > 0).await;
+                sleep(DIAGNOSE_EVERY).await;
             }
         };
         tokio::select! {
             biased;
             done = &mut call => done,
-            () = look => unreachable!("it looks for as long as the call waits"),
+            () = diagnose => unreachable!("the diagnosis repeats until the call ends"),
         }
     }
 
-    /// Looks what calls wait for, unless another one does or just did. `long`: also that an answer takes long is told.
-    pub async fn look(self: &Arc<Self>, long: bool) {
-        let Ok(mut last) = self.waits.looking.try_lock() else { return };
-        if last.is_some_and(|last| last.elapsed() < LOOK_AGAIN / 2) {
+    /// Runs a diagnosis, unless one is running or has just ended. Reports [`WaitingReason::Slow`] only with
+    /// `report_slow`.
+    pub async fn diagnose(self: &Arc<Self>, report_slow: bool) {
+        let Ok(mut last) = self.diagnostics.diagnosed_at.try_lock() else { return };
+        if last.is_some_and(|last| last.elapsed() < DIAGNOSE_EVERY / 2) {
             return;
         }
-        let found = self.find_reason().await;
-        self.waits.note(found.filter(|waiting| long || waiting.reason != WaitingReason::Slow));
+        let found = Some(self.find_reason().await);
+        self.diagnostics.note(found.filter(|waiting| report_slow || waiting.reason != WaitingReason::Slow));
         *last = Some(Instant::now());
     }
 
-    async fn find_reason(self: &Arc<Self>) -> Option<Waiting> {
-        let addresses = self.known().addresses(false);
+    async fn find_reason(self: &Arc<Self>) -> Waiting {
+        let addresses = self.routing().addresses(false);
         let mut probes: FuturesUnordered<_> = addresses.into_iter().map(|address| self.probe(address)).collect();
         let mut silent = Vec::new();
         while let Some((address, answer)) = probes.next().await {
@@ -152,26 +151,26 @@ impl Discovery {
                 silent.push(format!("{address}: {why}"));
                 continue;
             }
-            // The first that answers asks the others: it may reach those that this client does not, and they count.
+            // Ask the first responding node about the others. It may reach nodes that this client cannot.
             if let Ok(view) = self.status(&address, true, VIEW_TIMEOUT).await {
-                let refused = self.waits.refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                let refused = refused.filter(|(at, _)| at.elapsed() < 2 * PATIENCE).map(|(_, message)| message);
-                return Some(judge(&view, refused));
+                let refused = self.diagnostics.refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let refused = refused.filter(|(at, _)| at.elapsed() < 2 * DIAGNOSE_AFTER).map(|(_, message)| message);
+                return reason_from(&view, refused);
             }
-            silent.push(format!("{address}: it does not say how the other nodes are"));
+            silent.push(format!("{address}: it did not report the status of the other nodes"));
         }
-        let known = self.known();
-        if known.only_strangers() {
-            return Some(Waiting { reason: WaitingReason::OtherCluster, message: strange(&known) });
+        let known = self.routing();
+        if known.only_foreign() {
+            return Waiting { reason: WaitingReason::OtherCluster, message: only_foreign_message(&known) };
         }
         silent.sort();
         let message = format!("no node answers: {}", silent.join("; "));
-        Some(Waiting { reason: WaitingReason::Unreachable, message })
+        Waiting { reason: WaitingReason::Unreachable, message }
     }
 }
 
-/// What a node's view of all says about calls that wait; `refused` is why they were refused just now.
-fn judge(view: &StatusResponse, refused: Option<String>) -> Waiting {
+/// Derives the reason from one node's view of the cluster. `refused` is the most recent retryable error.
+fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
     let waiting = |reason, message| Waiting { reason, message };
     let voters = view.members.iter().filter(|member| member.voter);
     if let Some(Quorum { voters: all, tolerates, .. }) = view.quorum.filter(|quorum| quorum.tolerates < 0) {
@@ -189,7 +188,7 @@ fn judge(view: &StatusResponse, refused: Option<String>) -> Waiting {
         return waiting(WaitingReason::NoLeader, format!("no node leads yet: {}", states.join(", ")));
     };
     match refused {
-        Some(message) => waiting(WaitingReason::Refused, format!("the cluster does not do it yet: {message}")),
+        Some(message) => waiting(WaitingReason::Refused, format!("the cluster rejects the call for now: {message}")),
         None => {
             let message = format!("{} at {} leads, and the answer takes long", leader.name, leader.address);
             waiting(WaitingReason::Slow, message)
@@ -197,7 +196,7 @@ fn judge(view: &StatusResponse, refused: Option<String>) -> Waiting {
     }
 }
 
-/// A node that is missing, and why.
+/// Describes an unreachable node.
 fn missing(node: &NodeStatus) -> String {
     match node.state.as_str() {
         "" => format!("{} ({})", node.name, node.address),
@@ -214,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_view_of_a_node_says_what_is_missing() {
+    fn the_reason_follows_from_a_nodes_view() {
         let node = |name: &str, role: Role, unreachable| NodeStatus {
             name: name.into(),
             address: format!("{name}:1"),
@@ -233,14 +232,14 @@ mod tests {
         let (leader, follower) = (node("a", Role::Leader, false), node("b", Role::Follower, false));
         let gone = node("c", Role::Unspecified, true);
 
-        let found = judge(&view(&[leader.clone(), gone.clone(), gone.clone()], -1), None);
+        let found = reason_from(&view(&[leader.clone(), gone.clone(), gone.clone()], -1), None);
         assert_eq!(found.reason, WaitingReason::NoQuorum);
         assert!(found.message.contains("no quorum") && found.message.contains("c (c:1)"), "{found}");
-        let found = judge(&view(&[follower.clone(), follower.clone(), gone.clone()], 0), None);
+        let found = reason_from(&view(&[follower.clone(), follower.clone(), gone.clone()], 0), None);
         assert_eq!(found.reason, WaitingReason::NoLeader, "{found}");
         let whole = view(&[follower, leader, gone], 0);
-        assert_eq!(judge(&whole, None).reason, WaitingReason::Slow);
-        let refused = judge(&whole, Some("frozen".into()));
+        assert_eq!(reason_from(&whole, None).reason, WaitingReason::Slow);
+        let refused = reason_from(&whole, Some("frozen".into()));
         assert!(refused.reason == WaitingReason::Refused && refused.message.contains("frozen"));
     }
 }

@@ -1,27 +1,16 @@
-//! Exactly once: a session, whose transactions run at most once however often they are sent, and whose outcomes can be
-//! asked for until they are known.
+//! Sessions give exactly-once transactions.
 //!
-//! Each transaction has a sequence of its own. The nodes store its outcome with what it changed, so the client sends it
-//! again after a lost answer, and gets the first one. What it tells the application:
+//! Each transaction gets a sequence number. The cluster stores its response atomically with its changes, so a retry
+//! (another *copy* of the transaction) returns the original response.
 //!
-//! | told | when |
+//! | the client reports | when |
 //! | --- | --- |
-//! | committed | the answer has a txn id, which stands in the log; or it changed nothing, and no copy is under way |
-//! | not committed | nothing was ever sent; or every copy was answered, the last by a refusal for good; or the log says *never* |
-//! | unknown | the deadline is over, or the session is gone. Within the session it can be asked again: [`Pending`] |
+//! | committed | the response has a txn id; or the transaction changed nothing, and no copy is in flight |
+//! | not committed | nothing was sent; or all copies were answered, the last with a permanent error; or it was resolved as never run |
+//! | unknown | the deadline expired, or the session is gone. While the session lives, [`Pending`] can retry |
 //!
-//! If a copy is under way whose answer was lost, an answer without a txn id, or a refusal, is not believed by itself: the
-//! transaction is *resolved*, which makes the nodes write that it never runs, unless it did.
-//!
-//! [`Session::txn`] does all of it for a process that lives on. For one that may not, [`Session::begin`] takes a sequence;
-//! then [`Session::state`] is saved, then [`Pending::run`] sends; when the answer is where it will be found again,
-//! [`Session::answered`] lets the nodes drop it. A process that resumes from the state finds what it has no answer to in
-//! [`Session::unanswered`].
-//!
-//! | file | role |
-//! | --- | --- |
-//! | `pending` | one transaction until its outcome is known |
-//! | `state` | what another process needs to continue |
+//! While an unanswered copy may be in flight, neither an error nor a response without a txn id is final. The client
+//! then *resolves* the transaction: the cluster returns its stored response, or records that it must never run.
 
 mod pending;
 mod state;
@@ -39,16 +28,23 @@ use tonic::Code;
 pub use pending::Pending;
 pub use state::{ResumeError, SessionState};
 
-use crate::calls::IfUnknown;
-use crate::client::{Client, ReadFrom};
-use crate::connections::Node;
+use crate::calls::{IfUnknown, rpc};
+use crate::client::Client;
 use crate::outcome::{Committed, Failure, Outcome, TxnError};
 use crate::txn::Txn;
 
-/// How far a sequence may be above the lowest that is unanswered: the nodes refuse more.
+/// How far a sequence may exceed the lowest unanswered one. The nodes enforce this limit.
 const MAX_AHEAD: u64 = 255;
 
-/// A session. Cheap to clone; clones share it. Dropping it does not close it: it may be resumed.
+/// Runs transactions at most once, however often they are retried. Clones are cheap and share the session. Dropping a
+/// session does not close it, so that it can be resumed.
+///
+/// [`Session::txn`] is enough within one process. To survive a crash of the application:
+/// 1. Call [`Session::begin`], and save [`Session::state`].
+/// 2. Call [`Pending::run`], and save or act on its result.
+/// 3. Call [`Session::answered`], and save the state again.
+///
+/// After a restart, call [`Client::resume`] and continue at step 2 for each of [`Session::unanswered`].
 #[derive(Clone, Debug)]
 pub struct Session {
     inner: Arc<Inner>,
@@ -73,9 +69,10 @@ struct Sequences {
 #[derive(Clone, Debug, PartialEq)]
 struct Unanswered {
     request: TxnRequest,
-    /// A copy whose answer was lost may be under way.
+    /// An unanswered copy may still be in flight.
     lost: bool,
-    /// How many runs of it have not ended: each may have a copy under way. One whose future was dropped never ends.
+    /// The number of unfinished runs, each of which may have a copy in flight. A run whose future was dropped never
+    /// finishes.
     runs: u32,
 }
 
@@ -86,7 +83,7 @@ impl Sequences {
 }
 
 impl Client {
-    /// Opens a session that lives for an hour without being used.
+    /// Opens a session that expires after an idle hour.
     ///
     /// # Errors
     /// As [`Client::session_with`].
@@ -94,29 +91,25 @@ impl Client {
         self.session_with(Duration::ZERO).await
     }
 
-    /// Opens a session that lives for `ttl` without being used: 1 s to 30 days; zero is the nodes' default.
+    /// Opens a session that expires after being idle for `ttl`: 1 s to 30 days.
     ///
     /// # Errors
     /// If there are too many sessions, or no node opens one within the deadline.
     pub async fn session_with(&self, ttl: Duration) -> Result<Session, TxnError> {
         let request = OpenSessionRequest { ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
-        let call = |node: Node, _| async move {
-            node.kv().open_session(node.ours(request)).await.map(tonic::Response::into_inner)
-        };
-        // One that was opened and whose number was lost expires.
-        let deadline = self.options().deadline;
-        let (opened, _) = self.change(ReadFrom::Leader, IfUnknown::Repeat, deadline, call).await?;
+        // If a response is lost, the session that it opened just expires.
+        let opened = self.write(IfUnknown::Repeat, rpc!(kv.open_session, request)).await?;
         let sequences = Sequences { next: 1, unanswered: BTreeMap::new() };
         Ok(Session::new(self.clone(), opened.session_id, Duration::from_millis(opened.ttl_ms), sequences))
     }
 
-    /// Goes on with a session that another process has left.
+    /// Resumes a session from a saved [`Session::state`].
     ///
     /// # Errors
-    /// If the state is of another cluster, or not understood.
+    /// If the state is malformed or belongs to another cluster.
     pub fn resume(&self, state: &SessionState) -> Result<Session, ResumeError> {
         let sequences = state.sequences(&self.topology().cluster_id)?;
-        Ok(Session::new(self.clone(), state.session_id(), state.ttl(), sequences))
+        Ok(Session::new(self.clone(), state.session_id, Duration::from_millis(state.ttl_ms), sequences))
     }
 }
 
@@ -130,46 +123,46 @@ impl Session {
         self.inner.sequences.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn named(&self, sequence: u64) -> TxnSession {
+    fn tag(&self, sequence: u64) -> TxnSession {
         TxnSession { id: self.inner.id, sequence, lowest_unanswered: self.sequences().lowest().min(sequence) }
     }
 
-    /// Its number, which is never used again.
+    /// The session's id. Ids are never reused.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.inner.id
     }
 
-    /// How long it lives without being used.
+    /// The idle time after which the session expires.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.inner.ttl
     }
 
-    /// Runs a transaction, at most once. Several may run at the same time.
+    /// Runs a transaction at most once. Calls may be concurrent.
     ///
-    /// One that only reads takes no part in the session. If the future is dropped, or ends unknown, the transaction is
-    /// one of [`Session::unanswered`].
+    /// A read-only transaction bypasses the session. If the outcome is unknown or the future is dropped, the
+    /// transaction remains in [`Session::unanswered`].
     ///
     /// # Errors
-    /// [`TxnError::NotCommitted`] if it changed nothing and never will; [`TxnError::Unknown`] if the deadline is over or
-    /// the session is gone.
+    /// [`TxnError::NotCommitted`] if it changed nothing and never will; [`TxnError::Unknown`] if the deadline expires
+    /// or the session is gone.
     pub async fn txn(&self, txn: Txn) -> Result<Committed, TxnError> {
         if txn.only_reads() {
             return self.inner.client.txn(txn).await;
         }
-        self.run_through(txn).await
+        self.begin_and_run(txn).await
     }
 
-    /// Says that the session is in use, if nothing else does: at least once in its time to live.
+    /// Keeps an idle session from expiring. Call it at least once per [`Session::ttl`].
     ///
     /// # Errors
     /// As [`Session::txn`].
     pub async fn keep_alive(&self) -> Result<(), TxnError> {
-        self.run_through(Txn::new()).await.map(|_| ())
+        self.begin_and_run(Txn::new()).await.map(|_| ())
     }
 
-    async fn run_through(&self, txn: Txn) -> Result<Committed, TxnError> {
+    async fn begin_and_run(&self, txn: Txn) -> Result<Committed, TxnError> {
         let pending = self.begin(txn).await?;
         let result = pending.run().await;
         if Outcome::of(&result) != Outcome::Unknown {
@@ -178,38 +171,33 @@ impl Session {
         result
     }
 
-    /// Takes a sequence for a transaction, and sends nothing: [`Pending::run`] does. Waits while the lowest sequence that
-    /// is unanswered is too far behind.
+    /// Assigns a sequence to a transaction without sending it. Waits if that sequence would be more than 255 above the
+    /// lowest unanswered one.
     ///
     /// # Errors
-    /// If it is too large, or such a wait does not end within the deadline.
+    /// If the transaction is too large, or the wait exceeds the deadline.
     pub async fn begin(&self, txn: Txn) -> Result<Pending, TxnError> {
-        let deadline = txn.own_deadline().unwrap_or(self.inner.client.options().deadline);
+        let deadline = txn.deadline.unwrap_or(self.inner.client.options.deadline);
         let request = txn.request;
         crate::client::check_size(request.encoded_len())?;
         let taken = timeout(deadline, async {
             loop {
+                // Created before the check, so that it cannot miss a `notify_waiters`.
                 let answered = self.inner.answered.notified();
-                tokio::pin!(answered);
-                // Registered before looking, so that it cannot be missed.
-                answered.as_mut().enable();
                 if let Some(sequence) = self.take(&request) {
                     return sequence;
                 }
                 answered.await;
             }
         });
-        match taken.await {
-            Ok(sequence) => Ok(Pending::new(self.clone(), sequence, deadline)),
-            Err(_) => {
-                let lowest = self.sequences().lowest();
-                let message = format!(
-                    "sequence {lowest} of the session has no answer yet, and {MAX_AHEAD} above it are used: run that one again, \
-                     or resolve it"
-                );
-                Err(TxnError::NotCommitted(Failure::new("session_full", message, Code::ResourceExhausted)))
-            }
-        }
+        let sequence = taken.await.map_err(|_| {
+            let lowest = self.sequences().lowest();
+            let message = format!(
+                "sequence {lowest} is unanswered and the next {MAX_AHEAD} are used; run it again or resolve it"
+            );
+            TxnError::NotCommitted(Failure::new("session_full", message, Code::ResourceExhausted))
+        })?;
+        Ok(Pending { session: self.clone(), sequence, deadline })
     }
 
     fn take(&self, request: &TxnRequest) -> Option<u64> {
@@ -223,39 +211,33 @@ impl Session {
         Some(sequence)
     }
 
-    /// The transactions that were begun and not said to be answered, in the order of their sequences.
+    /// The transactions that were begun but not marked as [answered](Session::answered), in sequence order.
     #[must_use]
     pub fn unanswered(&self) -> Vec<Pending> {
-        let deadline = self.inner.client.options().deadline;
+        let deadline = self.inner.client.options.deadline;
         let sequences = self.sequences();
-        sequences.unanswered.keys().map(|sequence| Pending::new(self.clone(), *sequence, deadline)).collect()
+        sequences.unanswered.keys().map(|&sequence| Pending { session: self.clone(), sequence, deadline }).collect()
     }
 
-    /// Says that the application has its answer: no one will ask for it again, and the nodes may drop it.
+    /// Marks a transaction's result as received, which allows the cluster to drop its stored response.
     pub fn answered(&self, sequence: u64) {
         self.sequences().unanswered.remove(&sequence);
         self.inner.answered.notify_waiters();
     }
 
-    /// What another process needs to continue. To be saved after [`Session::begin`] and before [`Pending::run`]; and after
-    /// [`Session::answered`] if what was answered is not to be run again.
+    /// The state from which another process can resume the session. See [`Session`] for when to save it.
     #[must_use]
     pub fn state(&self) -> SessionState {
         SessionState::of(self)
     }
 
-    /// Closes the session: none of its transactions runs from here on, whatever is under way. Whether there was one to
-    /// close.
+    /// Closes the session, and returns whether it still existed. None of its transactions runs afterwards, even if in
+    /// flight.
     ///
     /// # Errors
-    /// As [`Session::txn`]; the session goes by itself when its time is over.
+    /// As [`Session::txn`]. The session then expires by itself.
     pub async fn close(&self) -> Result<bool, TxnError> {
         let request = CloseSessionRequest { session_id: self.inner.id };
-        let call = |node: Node, _| async move {
-            node.kv().close_session(node.ours(request)).await.map(tonic::Response::into_inner)
-        };
-        let (client, deadline) = (&self.inner.client, self.inner.client.options().deadline);
-        let (closed, _) = client.change(ReadFrom::Leader, IfUnknown::Repeat, deadline, call).await?;
-        Ok(closed.closed)
+        Ok(self.inner.client.write(IfUnknown::Repeat, rpc!(kv.close_session, request)).await?.closed)
     }
 }

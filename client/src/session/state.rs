@@ -1,15 +1,14 @@
-//! A session's state, for the process that continues it.
+//! The saved state of a session.
 //!
 //! ```text
 //! {"format": 1, "cluster_id": "...", "session_id": 1099511627777, "ttl_ms": 3600000, "next_sequence": 8,
 //!  "unanswered": [{"sequence": 5, "request": "12..."}]}
 //! ```
 //!
-//! `request` is the `calamus.v1.TxnRequest`, as protobuf, in hex digits. Copies of what is unanswered count as under way: the
-//! process that left the state may have sent them.
+//! `request` is a hex-encoded `calamus.v1.TxnRequest`. After a resume, every unanswered transaction counts as in
+//! flight, because the previous process may have sent it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use calamus_proto::v1::TxnRequest;
 use prost::Message;
@@ -17,16 +16,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{Sequences, Session, Unanswered};
 
-/// The version of the form.
+/// The version of the format.
 const FORMAT: u32 = 1;
 
-/// What another process needs to continue a session; a serde type, of the form that the module shows.
+/// The state from which [`crate::Client::resume`] continues a session. Save it with serde.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionState {
     format: u32,
     cluster_id: String,
-    session_id: u64,
-    ttl_ms: u64,
+    pub(super) session_id: u64,
+    pub(super) ttl_ms: u64,
     next_sequence: u64,
     unanswered: Vec<UnansweredState>,
 }
@@ -40,19 +39,19 @@ struct UnansweredState {
 /// Why a session cannot be resumed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResumeError {
-    /// It is a session of another cluster: a restore begins a new one.
+    /// The session belongs to another cluster. A restore also creates a new cluster.
     #[error(
-        "the session is of cluster {session}, and this is cluster {found}: nothing was sent; give the addresses of that cluster, or \
-         open a new session if this is the one that is meant"
+        "the session belongs to cluster {session}, but this is cluster {found}: nothing was sent; give the addresses of that \
+         cluster, or open a new session on this one"
     )]
     OtherCluster {
-        /// That cluster.
+        /// The session's cluster.
         session: String,
-        /// The one that answers.
+        /// The client's cluster.
         found: String,
     },
-    /// The state is of another version, or damaged.
-    #[error("the state of the session is not understood: {0}")]
+    /// The state is damaged or has an unknown format.
+    #[error("the session state is malformed: {0}")]
     Malformed(String),
 }
 
@@ -73,17 +72,9 @@ impl SessionState {
         }
     }
 
-    pub(super) fn session_id(&self) -> u64 {
-        self.session_id
-    }
-
-    pub(super) fn ttl(&self) -> Duration {
-        Duration::from_millis(self.ttl_ms)
-    }
-
     pub(super) fn sequences(&self, cluster_id: &str) -> Result<Sequences, ResumeError> {
         if self.format != FORMAT {
-            let what = format!("it is of format {}, this program knows {FORMAT}", self.format);
+            let what = format!("it has format {}, but this program supports {FORMAT}", self.format);
             return Err(ResumeError::Malformed(what));
         }
         let other = !self.cluster_id.is_empty() && !cluster_id.is_empty() && self.cluster_id != cluster_id;

@@ -1,19 +1,18 @@
-//! A watch as it arrives: transactions in commit order, each once, over failures of nodes.
+//! A watch delivers transactions in commit order, each exactly once, and reconnects when a node fails.
 //!
 //! ```text
 //! position ──> a node: WatchRequest(after) ──> Begin(position) ──> Transaction | Progress ... ──> the next node
 //! ```
 //!
-//! `order.rs` checks every message of every node: so a transaction that was lost, came twice or came late is an error, and never
-//! delivered quietly.
+//! `order.rs` checks every message, so a missing, repeated or late transaction is an error and is never delivered.
 //!
-//! A connection of its own: a program that takes its time over changes must not fill the windows that other calls need.
+//! Each watch has its own connection, so that a slow consumer does not fill the flow-control window of other calls.
 
-mod start;
+mod change;
 mod error;
-mod not_held;
 mod order;
 mod position;
+mod start;
 
 use std::fmt;
 use std::time::Duration;
@@ -21,76 +20,66 @@ use std::time::Duration;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    Member, Range, ReadPoint, WatchChange, WatchEnd, WatchNow, WatchOldest, WatchRequest, WatchResponse, watch_end,
+    Member, Range, ReadPoint, WatchEnd, WatchNow, WatchOldest, WatchRequest, WatchResponse, watch_end,
 };
 use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-pub(crate) use start::Beginnings;
-use start::{Begin, NotBegun};
+pub use change::{Change, WatchedTxn};
+use error::NotHeldBy;
 pub use error::WatchError;
-use not_held::NotHeldBy;
-use order::{Broke, Stand};
+use order::{Cursor, OrderViolation};
 pub use position::{Position, PositionError};
+pub(crate) use start::StartingWatches;
+use start::{StartError, StartTask};
 
-use crate::client::{Client, LONGEST};
-use crate::routing::Purpose;
+use crate::client::{Client, MAX_TIMEOUT};
 use crate::outcome::Failure;
-use crate::retry::{OTHER_CLUSTER, Refusal, UNREACHABLE};
+use crate::retry::{AttemptError, OTHER_CLUSTER, UNREACHABLE};
+use crate::routing::Purpose;
 
 /// Where a watch starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum WatchFrom {
-    /// With what is committed behind the moment of the call.
+    /// With the transactions committed after the watch is created, however late [`Watch::next`] is called.
+    ///
+    /// A task fetches the cluster's position immediately, and writes of this client and its clones wait for it. The
+    /// watch may miss what other clients commit during that round trip, which takes about 10 ms longer if the caller
+    /// blocks its thread. To be sure, wait for [`WatchEvent::Began`] first. Outside a runtime, the watch starts at the
+    /// first [`Watch::next`].
     #[default]
     Now,
-    /// With the oldest that the node that answers first still holds.
+    /// With the oldest transaction in the journal of the first node that responds.
     Oldest,
-    /// Behind this position.
+    /// After this position.
     After(Position),
 }
 
-/// What a watch shows, and how.
+/// The low-level options of a [`Watch`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WatchOptions {
-    /// Where it starts.
     pub from: WatchFrom,
-    /// The keys; all by default. See [`crate::range`].
     pub range: Range,
-    /// Leave the values out.
     pub keys_only: bool,
-    /// With all trees: also those of the system.
     pub include_system: bool,
-    /// How often an idle node says how far it is; zero for its default, 2 s.
+    /// Zero for the default, 2 s.
     pub heartbeat: Duration,
 }
 
-/// What a transaction changed that the watch asked for.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct WatchedTxn {
-    /// Its number.
-    pub txn_id: u64,
-    /// When its batch was made, in microseconds since 1970. Goes back only if a clock is set back by over 2 s.
-    pub wall_time_micros: u64,
-    /// Each change with the name of its tree, in the order in which it was done.
-    pub changes: Vec<(String, WatchChange)>,
-}
-
-/// What comes next. After each of them, [`Watch::position`] can be kept.
+/// An event of a watch. The application can save [`Watch::position`] after any event.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum WatchEvent {
-    /// A node has begun to tell what follows this position: at the start, and after each break.
+    /// A node has started streaming after this position. Sent at the start and after each reconnect.
     Began(Position),
-    /// A transaction, whole.
+    /// A complete transaction.
     Txn(WatchedTxn),
-    /// Nothing up to the position, which went on: and how far the node is, and how old that may be.
+    /// No matching change lies before the new position. [`crate::ReadInfo`]`::from` gives the node's position and age.
     Progress(ReadPoint),
 }
 
-/// A node that is silent, or has not heard of a quorum, for so long is a reason to look what the watch waits for.
+/// The client diagnoses the cluster if the node is silent, or out of contact with a quorum, for this long.
 const STALE: Duration = Duration::from_secs(1);
 
 /// A stream from one node.
@@ -99,14 +88,17 @@ struct Connected {
     messages: Streaming<WatchResponse>,
 }
 
-/// A running watch. See [`Client::watch`].
+/// A stream of committed changes. Created by [`crate::Tree::watch`] or [`Client::watch_all`].
+///
+/// It delivers each transaction exactly once, in commit order, and reconnects when a node fails. To continue after a
+/// restart, save [`Watch::position`] and pass it to [`WatchFrom::After`]. Set options before the first [`Watch::next`].
 pub struct Watch {
     client: Client,
     tree: String,
     options: WatchOptions,
-    stand: Stand,
-    /// Where it begins is being found out.
-    begin: Option<Begin>,
+    cursor: Cursor,
+    /// Present while the start position is being fetched.
+    begin: Option<StartTask>,
     connected: Option<Connected>,
     not_held: NotHeldBy,
     rng: rand::rngs::SmallRng,
@@ -119,9 +111,9 @@ impl fmt::Debug for Watch {
 }
 
 /// Why a node's stream ended.
-enum Broken {
-    /// Another node, or the same one again, can continue.
-    Refusal(Refusal),
+enum StreamEnd {
+    /// The watch may be able to reconnect.
+    AttemptError(AttemptError),
     Fatal(WatchError),
     NotHeld {
         oldest: Position,
@@ -130,30 +122,12 @@ enum Broken {
 }
 
 impl Client {
-    /// Watches a tree by its name; all trees if that is empty.
-    ///
-    /// With [`WatchFrom::Now`], what is committed behind this call comes, however late [`Watch::next`] is called: a task of the
-    /// runtime asks at once how far the cluster is, and changes that this client (or a clone) makes meanwhile wait for that.
-    /// What another client commits within that round trip (some 10 ms more if the caller blocks) may be
-    /// before the beginning; to be sure, wait for [`WatchEvent::Began`] before
-    /// you tell that client to begin. Outside of a runtime, the watch begins with the first [`Watch::next`].
-    ///
-    /// ```no_run
-    /// # async fn example(client: calamus_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// use calamus_client::{Position, WatchFrom, WatchOptions};
-    ///
-    /// let from = match std::fs::read_to_string("position") {
-    ///     Ok(text) => WatchFrom::After(text.parse::<Position>()?),
-    ///     Err(_) => WatchFrom::Oldest,
-    /// };
-    /// let mut watch = client.watch("accounts", WatchOptions { from, ..WatchOptions::default() });
-    /// loop {
-    ///     let txn = watch.next().await?;
-    ///     println!("txn {} changed {} keys", txn.txn_id, txn.changes.len());
-    ///     std::fs::write("position", watch.position().expect("something came").to_string())?;
-    /// }
-    /// # }
-    /// ```
+    /// Watches the committed changes to all trees.
+    pub fn watch_all(&self, from: WatchFrom) -> Watch {
+        self.watch("", WatchOptions { from, ..WatchOptions::default() })
+    }
+
+    #[doc(hidden)]
     pub fn watch(&self, tree: impl Into<String>, options: WatchOptions) -> Watch {
         let position = match &options.from {
             WatchFrom::After(position) => Some(position.clone()),
@@ -162,8 +136,8 @@ impl Client {
         Watch {
             client: self.clone(),
             tree: tree.into(),
-            stand: Stand::at(position),
-            begin: if options.from == WatchFrom::Now { Begin::now(self) } else { None },
+            cursor: Cursor::at(position),
+            begin: if options.from == WatchFrom::Now { StartTask::now(self) } else { None },
             options,
             connected: None,
             not_held: NotHeldBy::default(),
@@ -173,20 +147,31 @@ impl Client {
 }
 
 impl Watch {
-    /// Where it stands: everything up to there was delivered by [`Self::next`]. `None` until a node has said where the watch
-    /// starts.
+    /// Omits the values.
     #[must_use]
-    pub fn position(&self) -> Option<&Position> {
-        self.stand.position()
+    pub fn keys_only(self) -> Watch {
+        Watch { options: WatchOptions { keys_only: true, ..self.options }, ..self }
     }
 
-    /// The address of the node that is watched now.
+    /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by default.
+    #[must_use]
+    pub fn heartbeat(self, heartbeat: Duration) -> Watch {
+        Watch { options: WatchOptions { heartbeat, ..self.options }, ..self }
+    }
+
+    /// The position up to which everything has been delivered; `None` until the start position is known.
+    #[must_use]
+    pub fn position(&self) -> Option<&Position> {
+        self.cursor.position()
+    }
+
+    /// The address of the node that currently serves the watch.
     #[must_use]
     pub fn node(&self) -> Option<&str> {
         self.connected.as_ref().map(|connected| connected.address.as_str())
     }
 
-    /// The next transaction; waits until there is one. A call that is dropped loses nothing.
+    /// Waits for the next transaction. Cancel safe.
     ///
     /// # Errors
     /// [`WatchError`].
@@ -198,7 +183,7 @@ impl Watch {
         }
     }
 
-    /// The next event, whatever it is. A call that is dropped loses nothing.
+    /// Waits for the next event of any kind. Cancel safe.
     ///
     /// # Errors
     /// [`WatchError`].
@@ -211,63 +196,63 @@ impl Watch {
                 Err(broken) => broken,
             };
             let address = self.connected.take().map(|connected| connected.address);
-            self.stand.cut();
+            self.cursor.discard_parts();
             match broken {
-                Broken::Fatal(error) => return Err(error),
-                Broken::NotHeld { oldest, members } => {
-                    let address = address.expect("a node said so");
+                StreamEnd::Fatal(error) => return Err(error),
+                StreamEnd::NotHeld { oldest, members } => {
+                    let address = address.expect("a connected node sent this");
                     self.not_held.note(address.clone(), oldest, members);
-                    if let Some(error) = self.no_one_holds_it() {
+                    if let Some(error) = self.purged_everywhere() {
                         return Err(error);
                     }
                     failed = Some(address);
                 }
-                Broken::Refusal(refusal) if !refusal.retryable => return Err(WatchError::Refused(refusal.failure)),
-                Broken::Refusal(refusal) => {
-                    // A stream that ran is a new beginning for what may be tried.
+                StreamEnd::AttemptError(error) if !error.retryable => return Err(WatchError::Refused(error.failure)),
+                StreamEnd::AttemptError(error) => {
+                    // The deadline counts from the first failure, not from the start of the wait.
                     if failures == 0 {
                         since = Instant::now();
                     }
-                    failed = refusal.failure.node.clone();
-                    let discovery = self.client.discovery();
+                    failed = error.failure.node.clone();
+                    let discovery = &self.client.discovery;
                     match failed.as_deref() {
-                        Some(node) if refusal.broken => discovery.failed(node, refusal.failure.reason == UNREACHABLE),
-                        Some(node) if refusal.failure.reason == OTHER_CLUSTER => {
-                            discovery.known().is_stranger(node, "");
+                        Some(node) if error.broken => discovery.failed(node, error.failure.reason == UNREACHABLE),
+                        Some(node) if error.failure.reason == OTHER_CLUSTER => {
+                            discovery.routing().mark_foreign(node, "");
                         }
                         _ => {}
                     }
                     failures += 1;
-                    let wait = self.client.options().backoff.wait(failures, &mut self.rng);
-                    if since.elapsed() + wait >= self.client.options().deadline {
-                        let failure = self.client.explained(refusal, since).failure;
+                    let wait = self.client.options.backoff.wait(failures, &mut self.rng);
+                    if since.elapsed() + wait >= self.client.options.deadline {
+                        let failure = self.client.explained(error, since).failure;
                         let failure = Failure { attempts: failures, ..failure };
-                        let not_held = self.not_held.error(self.stand.position_or_start());
+                        let not_held = self.not_held.error(self.cursor.position_or_start());
                         return Err(not_held.unwrap_or(WatchError::Unavailable(failure)));
                     }
                     let asked = timeout(wait.max(Duration::from_millis(100)), discovery.refresh());
-                    let look = async {
+                    let diagnose = async {
                         if since.elapsed() >= Duration::from_secs(1) {
-                            discovery.look(true).await;
+                            discovery.diagnose(true).await;
                         }
                     };
-                    let _ = tokio::join!(sleep(wait), asked, look);
+                    let _ = tokio::join!(sleep(wait), asked, diagnose);
                 }
             }
         }
     }
 
-    /// One message more; `None` if it was no event.
-    async fn try_next(&mut self, failed: Option<&str>) -> Result<Option<WatchEvent>, Broken> {
+    /// Receives one message. Returns `None` if it does not complete an event.
+    async fn try_next(&mut self, failed: Option<&str>) -> Result<Option<WatchEvent>, StreamEnd> {
         if let Some(begin) = &mut self.begin {
-            let begun = begin.wait(self.client.options().deadline).await;
-            if !matches!(begun, Err(NotBegun::NotYet(_))) {
+            let begun = begin.wait(self.client.options.deadline).await;
+            if !matches!(begun, Err(StartError::NotYet(_))) {
                 self.begin = None;
             }
-            self.stand = match begun {
-                Ok(position) => Stand::at(Some(position)),
-                Err(NotBegun::NotYet(failure) | NotBegun::Over(failure)) => {
-                    return Err(Broken::Fatal(WatchError::Unavailable(failure)));
+            self.cursor = match begun {
+                Ok(position) => Cursor::at(Some(position)),
+                Err(StartError::NotYet(failure) | StartError::RuntimeEnded(failure)) => {
+                    return Err(StreamEnd::Fatal(WatchError::Unavailable(failure)));
                 }
             };
         }
@@ -275,56 +260,56 @@ impl Watch {
             self.connect(failed).await?;
         }
         let connected = self.connected.as_mut().expect("connected just now");
-        // Two heartbeats may be late, on a machine that is slow.
+        // On a slow machine, two heartbeats may be late.
         let heartbeat = if self.options.heartbeat.is_zero() { Duration::from_secs(2) } else { self.options.heartbeat };
-        let gap = heartbeat.min(LONGEST) * 2 + self.client.options().attempt_timeout;
-        let discovery = self.client.discovery();
-        let look_why = || {
+        let gap = heartbeat.min(MAX_TIMEOUT) * 2 + self.client.options.attempt_timeout;
+        let discovery = &self.client.discovery;
+        let start_diagnosis = || {
             let discovery = discovery.clone();
-            tokio::spawn(async move { discovery.look(false).await });
+            tokio::spawn(async move { discovery.diagnose(false).await });
         };
-        let late = (heartbeat.min(LONGEST) * 3 / 2).max(STALE).min(gap);
+        let late = (heartbeat.min(MAX_TIMEOUT) * 3 / 2).max(STALE).min(gap);
         let mut message = timeout(late, connected.messages.message()).await;
         if message.is_err() {
-            look_why();
+            start_diagnosis();
             message = timeout(gap - late, connected.messages.message()).await;
         }
         let message = match message {
             Ok(Ok(Some(message))) => message,
-            Ok(Ok(None)) => return Err(lost(&connected.address, "the stream ended without a word")),
-            Ok(Err(status)) => return Err(Broken::Refusal(Refusal::of(&status, &connected.address))),
-            Err(_) => return Err(Broken::Refusal(Refusal::silent(&connected.address, gap))),
+            Ok(Ok(None)) => return Err(lost(&connected.address, "the stream ended unexpectedly")),
+            Ok(Err(status)) => return Err(StreamEnd::AttemptError(AttemptError::of(&status, &connected.address))),
+            Err(_) => return Err(StreamEnd::AttemptError(AttemptError::silent(&connected.address, gap))),
         };
         let taken = match message.event {
             Some(Event::Begin(begin)) => {
                 self.not_held = NotHeldBy::default();
-                self.stand.begin(begin.position.unwrap_or_default()).map(Some)
+                self.cursor.begin(begin.position.unwrap_or_default()).map(Some)
             }
-            Some(Event::Transaction(part)) => self.stand.transaction(part),
+            Some(Event::Transaction(part)) => self.cursor.transaction(part),
             Some(Event::Progress(progress)) => {
                 if progress.read_point.as_ref().is_some_and(|point| Duration::from_micros(point.age_micros) > STALE) {
-                    look_why();
+                    start_diagnosis();
                 }
-                self.stand.progress(progress).map(Some)
+                self.cursor.progress(progress).map(Some)
             }
             Some(Event::End(end)) => return Err(self.ended(end)),
-            // Of a later version: what it means is not known, and nothing may be passed over.
-            None => return Err(lost(&connected.address, "it said something that this version does not know")),
+            // An event from a newer version. Skipping it could lose changes.
+            None => return Err(lost(&connected.address, "it sent an event unknown to this version")),
         };
-        taken.map_err(|Broke(what)| {
-            let (position, node) = (self.stand.position_or_start(), self.node().unwrap_or_default().to_owned());
-            Broken::Fatal(WatchError::OutOfOrder { position, node, what })
+        taken.map_err(|OrderViolation(what)| {
+            let (position, node) = (self.cursor.position_or_start(), self.node().unwrap_or_default().to_owned());
+            StreamEnd::Fatal(WatchError::OutOfOrder { position, node, what })
         })
     }
 
-    async fn connect(&mut self, failed: Option<&str>) -> Result<(), Broken> {
-        let options = self.client.options();
-        let discovery = self.client.discovery();
+    async fn connect(&mut self, failed: Option<&str>) -> Result<(), StreamEnd> {
+        let options = &self.client.options;
+        let discovery = &self.client.discovery;
         discovery.keep_fresh();
-        let unasked = discovery.known().pick_but_not(&self.not_held.asked);
+        let unasked = discovery.routing().pick_except(&self.not_held.asked);
         let address = match unasked {
             Some(address) => address,
-            None => discovery.pick(options.read_from, failed, Purpose::Read).map_err(Broken::Refusal)?,
+            None => discovery.pick(options.read_from, failed, Purpose::Read).map_err(StreamEnd::AttemptError)?,
         };
         let heartbeat_ms = u32::try_from(self.options.heartbeat.as_millis()).unwrap_or(u32::MAX);
         let start = match (self.position(), &self.options.from) {
@@ -341,45 +326,44 @@ impl Watch {
             heartbeat_ms,
         };
         let call = async {
-            let mut node = discovery.nodes.connect_apart(&address).await?;
-            node.watch(discovery.nodes.ours(request)).await.map_err(|status| Refusal::of(&status, &address))
+            let mut node = discovery.pool.for_watch(&address).await?;
+            node.watch(discovery.pool.request(request)).await.map_err(|status| AttemptError::of(&status, &address))
         };
         let limit = options.attempt_timeout;
-        let answered =
-            discovery.told(timeout(limit, call)).await.unwrap_or_else(|_| Err(Refusal::silent(&address, limit)));
-        let messages = answered.map_err(Broken::Refusal)?.into_inner();
+        let answered = discovery
+            .with_diagnosis(timeout(limit, call))
+            .await
+            .unwrap_or_else(|_| Err(AttemptError::silent(&address, limit)));
+        let messages = answered.map_err(StreamEnd::AttemptError)?.into_inner();
         tracing::debug!(address, "watching");
         self.connected = Some(Connected { address, messages });
         Ok(())
     }
 
-    fn ended(&self, end: WatchEnd) -> Broken {
+    fn ended(&self, end: WatchEnd) -> StreamEnd {
         match end.why {
             Some(watch_end::Why::NotHeld(not_held)) => {
-                Broken::NotHeld { oldest: not_held.oldest.unwrap_or_default().into(), members: not_held.members }
+                StreamEnd::NotHeld { oldest: not_held.oldest.unwrap_or_default().into(), members: not_held.members }
             }
-            Some(watch_end::Why::OtherTimeline(other)) => Broken::Fatal(WatchError::OtherTimeline {
-                position: self.stand.position_or_start(),
+            Some(watch_end::Why::OtherTimeline(other)) => StreamEnd::Fatal(WatchError::OtherTimeline {
+                position: self.cursor.position_or_start(),
                 database_id: other.database_id,
                 timeline: other.timeline,
                 forked_at_txn: other.forked_at_txn,
             }),
-            None => lost(
-                self.node().unwrap_or_default(),
-                "it ended the stream for a reason that this version does not know",
-            ),
+            None => lost(self.node().unwrap_or_default(), "it ended the stream for an unknown reason"),
         }
     }
 
-    /// The error, once every node that is known has said that it does not hold the position.
-    fn no_one_holds_it(&self) -> Option<WatchError> {
-        let more = self.client.discovery().known().pick_but_not(&self.not_held.asked).is_some();
-        if more { None } else { self.not_held.error(self.stand.position_or_start()) }
+    /// Returns the error once every known member has reported that it purged the position.
+    fn purged_everywhere(&self) -> Option<WatchError> {
+        let more = self.client.discovery.routing().pick_except(&self.not_held.asked).is_some();
+        if more { None } else { self.not_held.error(self.cursor.position_or_start()) }
     }
 }
 
-fn lost(address: &str, what: &str) -> Broken {
-    Broken::Refusal(Refusal::lost(address, what))
+fn lost(address: &str, what: &str) -> StreamEnd {
+    StreamEnd::AttemptError(AttemptError::lost(address, what))
 }
 
 #[cfg(test)]

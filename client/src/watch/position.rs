@@ -1,24 +1,24 @@
-//! Where a watch stands, as a value that is kept.
+//! A position in the commit order, and its text form.
 
 use std::fmt;
 use std::str::FromStr;
 
 use calamus_proto::v1::WatchPosition;
 
-/// Where a watcher stands: it knows everything up to a transaction of a timeline of a database. Small enough to be kept with
-/// what the changes were used for; its text (`DATABASE/TIMELINE/TXN`) is read again by `parse`.
+/// The point just after a transaction, from which a watch can resume. Store it together with the data derived from the
+/// changes: it prints as `DATABASE/TIMELINE/TXN`, which `parse` reads back.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
-    /// 32 hex digits; empty for whatever database the cluster has.
+    /// 32 hex digits; empty for the cluster's current database.
     pub database_id: String,
-    /// Which restore the database comes from; 0 for whatever it is on.
+    /// Each restore starts a new timeline. 0 for the cluster's current one.
     pub timeline: u64,
     /// The transaction.
     pub txn_id: u64,
 }
 
 impl Position {
-    /// Behind this transaction of whatever database the cluster has now: such as a read point, read just before.
+    /// The position after this transaction, in the cluster's current database and timeline.
     #[must_use]
     pub fn after_txn(txn_id: u64) -> Position {
         Position { database_id: String::new(), timeline: 0, txn_id }
@@ -58,7 +58,7 @@ impl FromStr for Position {
     }
 }
 
-/// A text that is no position.
+/// A malformed position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("it is not DATABASE/TIMELINE/TXN: 32 hex digits, and two numbers")]
 pub struct PositionError;

@@ -1,9 +1,9 @@
-//! Where a watch begins that is to show what is committed behind the call.
+//! Finds the start position of a watch from [`super::WatchFrom::Now`].
 //!
-//! The call returns at once, and a task asks how far the cluster is. What this client changes meanwhile would be before that
-//! place or behind it, by chance: so its changes wait until the place is known, which takes about one round trip.
+//! Creating the watch returns immediately, and a task fetches the cluster's position. The client's own writes would
+//! race with that fetch, so they wait for it, which takes about one round trip.
 //!
-//! If the caller blocks its thread after the call, the task may not run. Then a thread asks in its place.
+//! If the caller blocks its thread, the task may not run. A fallback thread then fetches the position.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -22,27 +22,28 @@ use crate::outcome::{Failure, ReadError};
 use crate::raw::ReadAs;
 use crate::retry::TIMEOUT;
 
-/// Changes wait no longer than this: where no place can be read in this time, none of them is committed either.
-const MOST: Duration = Duration::from_secs(5);
-/// The wait before the cluster is asked again, after a read that ran to its deadline.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// The longest that writes wait for a start position. If the cluster cannot serve a read in this time, it cannot commit
+/// either.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The delay before a failed fetch is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A task that has not run for so long is blocked.
+/// A task that has not started within this time counts as blocked.
 const BLOCKED: Duration = Duration::from_millis(10);
-/// Bounds the threads that stand by for such tasks.
-static STAND_INS: Semaphore = Semaphore::const_new(64);
+/// Limits the number of fallback threads.
+static FALLBACK_THREADS: Semaphore = Semaphore::const_new(64);
 
-/// The watches of a client whose place is being found out.
+/// Counts a client's watches that are still fetching their start position.
 #[derive(Debug, Default)]
-pub(crate) struct Beginnings {
+pub(crate) struct StartingWatches {
     running: AtomicUsize,
     ended: Notify,
 }
 
-/// One of them.
-struct Beginning(Arc<Beginnings>);
+/// Counts one watch until it is dropped.
+struct StartGuard(Arc<StartingWatches>);
 
-impl Drop for Beginning {
+impl Drop for StartGuard {
     fn drop(&mut self) {
         if self.0.running.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.0.ended.notify_waiters();
@@ -50,56 +51,54 @@ impl Drop for Beginning {
     }
 }
 
-impl Beginnings {
-    fn begin(self: &Arc<Self>) -> Beginning {
+impl StartingWatches {
+    fn begin(self: &Arc<Self>) -> StartGuard {
         self.running.fetch_add(1, Ordering::SeqCst);
-        Beginning(self.clone())
+        StartGuard(self.clone())
     }
 
-    /// Waits until all places are known, but only for a part of the time that a change has.
-    pub async fn over(&self, deadline: Duration) {
+    /// Waits until all start positions are known, but for at most a third of a write's deadline.
+    pub async fn wait_for_all(&self, deadline: Duration) {
         if self.running.load(Ordering::SeqCst) == 0 {
             return;
         }
         let over = async {
             loop {
+                // Created before the check, so that it cannot miss a `notify_waiters`.
                 let ended = self.ended.notified();
-                tokio::pin!(ended);
-                // Registered before looking, so that it cannot be missed.
-                ended.as_mut().enable();
                 if self.running.load(Ordering::SeqCst) == 0 {
                     return;
                 }
                 ended.await;
             }
         };
-        let _ = timeout(MOST.min(deadline / 3), over).await;
+        let _ = timeout(MAX_WAIT.min(deadline / 3), over).await;
     }
 }
 
-/// The task that asks for the place, until it knows it.
-pub(super) struct Begin {
-    place: JoinHandle<Position>,
+/// The task that fetches the start position, and its last failure.
+pub(super) struct StartTask {
+    task: JoinHandle<Position>,
     failure: Arc<Mutex<Option<Failure>>>,
 }
 
-/// Why a place is not known.
-pub(super) enum NotBegun {
-    /// It is still asked for.
+/// Why the start position is unknown.
+pub(super) enum StartError {
+    /// The task is still retrying.
     NotYet(Failure),
-    /// The runtime in which the watch was called has ended.
-    Over(Failure),
+    /// The runtime in which the watch was created has ended.
+    RuntimeEnded(Failure),
 }
 
-impl Begin {
-    /// Begins now; `None` where no runtime is.
-    pub fn now(client: &Client) -> Option<Begin> {
+impl StartTask {
+    /// Starts the task, or returns `None` outside a runtime.
+    pub fn now(client: &Client) -> Option<StartTask> {
         let runtime = Handle::try_current().ok()?;
         let (client, failure) = (client.clone(), Arc::new(Mutex::new(None)));
-        let mut beginning = Some(client.discovery().beginnings.begin());
+        let mut guard = Some(client.discovery.starting_watches.begin());
         let last = failure.clone();
-        let (not_running, mut found) = stand_in(&client);
-        let place = runtime.spawn(async move {
+        let (not_running, mut found) = spawn_fallback(&client);
+        let task = runtime.spawn(async move {
             drop(not_running);
             if let Ok(position) = found.try_recv() {
                 return position;
@@ -107,32 +106,32 @@ impl Begin {
             loop {
                 let refused = match newest(&client).await {
                     Ok(position) => {
-                        drop(beginning);
+                        drop(guard);
                         return position;
                     }
                     Err(ReadError(refused)) => refused,
                 };
                 *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(refused);
-                beginning = None;
-                sleep(ASK_AGAIN).await;
+                guard = None;
+                sleep(RETRY_DELAY).await;
             }
         });
-        Some(Begin { place, failure })
+        Some(StartTask { task, failure })
     }
 
-    /// The place, once it is known. A call that is dropped loses nothing.
-    pub async fn wait(&mut self, deadline: Duration) -> Result<Position, NotBegun> {
-        match timeout(deadline, &mut self.place).await {
+    /// Waits for the position. Cancel safe.
+    pub async fn wait(&mut self, deadline: Duration) -> Result<Position, StartError> {
+        match timeout(deadline, &mut self.task).await {
             Ok(Ok(position)) => Ok(position),
             Ok(Err(_)) => {
-                let message = "the runtime in which the watch was called has ended";
-                Err(NotBegun::Over(Failure::new("stopping", message, Code::Cancelled)))
+                let message = "the runtime in which the watch was created has ended";
+                Err(StartError::RuntimeEnded(Failure::new("stopping", message, Code::Cancelled)))
             }
             Err(_) => {
-                let known = self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                Err(NotBegun::NotYet(known.unwrap_or_else(|| {
+                let last = self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                Err(StartError::NotYet(last.unwrap_or_else(|| {
                     let waited = deadline.as_millis();
-                    let message = format!("no node has said within {waited} ms how far the cluster is");
+                    let message = format!("no node reported the cluster's position within {waited} ms");
                     Failure::new(TIMEOUT, message, Code::DeadlineExceeded)
                 })))
             }
@@ -142,22 +141,23 @@ impl Begin {
 
 async fn newest(client: &Client) -> Result<Position, ReadError> {
     let point = client.trees(ReadAs::linearizable(), false).await?.read_point.unwrap_or_default();
-    Ok(Position { database_id: String::new(), timeline: point.timeline, txn_id: point.txn_id })
+    Ok(crate::ReadInfo::from(point).position)
 }
 
-/// Starts a thread that asks for the place, unless the sender is dropped within [`BLOCKED`]. It needs connections of its own:
-/// those of `client` belong to the blocked runtime. If anything fails, the task asks when it runs.
-fn stand_in(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Position>) {
-    let ((not_running, runs), (tell, found)) = (mpsc::channel(), oneshot::channel());
+/// Starts a thread that fetches the position, unless the returned sender is dropped within [`BLOCKED`]. The thread
+/// needs its own connections, because those of `client` belong to the blocked runtime. If it fails, the task fetches
+/// when it runs.
+fn spawn_fallback(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Position>) {
+    let ((not_running, runs), (sender, found)) = (mpsc::channel(), oneshot::channel());
     let (addresses, cluster) = {
-        let known = client.discovery().known();
-        (known.addresses(true), known.topology.cluster_id.clone())
+        let routing = client.discovery.routing();
+        (routing.addresses(true), routing.topology.cluster_id.clone())
     };
     let ask = async move {
-        let own = Client::connect(addresses, Options { deadline: MOST, ..Options::default() }).await.ok()?;
-        tell.send(newest(&own).await.ok().filter(|_| own.topology().cluster_id == cluster)?).ok()
+        let own = Client::connect(addresses, Options { deadline: MAX_WAIT, ..Options::default() }).await.ok()?;
+        sender.send(newest(&own).await.ok().filter(|_| own.topology().cluster_id == cluster)?).ok()
     };
-    if let Ok(permit) = STAND_INS.try_acquire() {
+    if let Ok(permit) = FALLBACK_THREADS.try_acquire() {
         let _ = std::thread::Builder::new().name("calamus-watch".to_owned()).spawn(move || {
             if runs.recv_timeout(BLOCKED) == Err(RecvTimeoutError::Timeout)
                 && let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build()
@@ -170,8 +170,8 @@ fn stand_in(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Position>) 
     (not_running, found)
 }
 
-impl Drop for Begin {
+impl Drop for StartTask {
     fn drop(&mut self) {
-        self.place.abort();
+        self.task.abort();
     }
 }

@@ -1,4 +1,4 @@
-//! What a watch makes of what nodes say.
+//! Watches against scripted nodes.
 
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
@@ -21,7 +21,7 @@ fn a_position_is_read_as_it_was_written() {
 }
 
 #[test]
-fn an_error_says_what_can_be_gone_on_from() {
+fn errors_say_where_to_resume() {
     let position = Position { database_id: String::new(), timeline: 1, txn_id: 5 };
     let oldest = Box::new(Position { txn_id: 70, ..position.clone() });
     let unasked = vec![("n3".to_owned(), "c:3".to_owned())];
@@ -32,8 +32,8 @@ fn an_error_says_what_can_be_gone_on_from() {
         let (position, database_id) = (position.clone(), "ab".to_owned());
         WatchError::OtherTimeline { position, database_id, timeline: 9, forked_at_txn }.to_string()
     };
-    assert!(other(Some(8)).contains("continue behind txn 8"), "{}", other(Some(8)));
-    assert!(other(Some(4)).contains("is not in it"), "{}", other(Some(4)));
+    assert!(other(Some(8)).contains("continue after txn 8"), "{}", other(Some(8)));
+    assert!(other(Some(4)).contains("lacks the later changes"), "{}", other(Some(4)));
     assert!(other(None).contains("begin from a scan"));
 }
 
@@ -43,16 +43,16 @@ fn at(txn_id: u64) -> WatchPosition {
     WatchPosition { database_id: DATABASE.to_owned(), timeline: 3, txn_id }
 }
 
-fn said(event: Event) -> WatchResponse {
+fn response(event: Event) -> WatchResponse {
     WatchResponse { event: Some(event) }
 }
 
 fn begin(txn_id: u64) -> WatchResponse {
-    said(Event::Begin(WatchBegin { position: Some(at(txn_id)), ..WatchBegin::default() }))
+    response(Event::Begin(WatchBegin { position: Some(at(txn_id)), ..WatchBegin::default() }))
 }
 
 fn progress(txn_id: u64) -> WatchResponse {
-    said(Event::Progress(WatchProgress { txn_id, read_point: None }))
+    response(Event::Progress(WatchProgress { txn_id, read_point: None }))
 }
 
 fn part(follows: u64, txn_id: u64, keys: &[&'static str], more: bool) -> WatchResponse {
@@ -61,7 +61,14 @@ fn part(follows: u64, txn_id: u64, keys: &[&'static str], more: bool) -> WatchRe
         WatchChange { tree: 0, kind: Some(Kind::Put(put)) }
     };
     let (trees, changes) = (vec!["t".to_owned()], keys.iter().map(put).collect());
-    said(Event::Transaction(WatchTransaction { txn_id, follows, trees, changes, more, ..WatchTransaction::default() }))
+    response(Event::Transaction(WatchTransaction {
+        txn_id,
+        follows,
+        trees,
+        changes,
+        more,
+        ..WatchTransaction::default()
+    }))
 }
 
 fn txn(follows: u64, txn_id: u64) -> WatchResponse {
@@ -71,20 +78,20 @@ fn txn(follows: u64, txn_id: u64) -> WatchResponse {
 fn without_a_name(follows: u64, txn_id: u64) -> WatchResponse {
     let changes = vec![WatchChange { tree: 1, kind: None }];
     let trees = vec!["t".to_owned()];
-    said(Event::Transaction(WatchTransaction { txn_id, follows, trees, changes, ..WatchTransaction::default() }))
+    response(Event::Transaction(WatchTransaction { txn_id, follows, trees, changes, ..WatchTransaction::default() }))
 }
 
 fn not_held(oldest: u64) -> WatchResponse {
     let members = vec![Member { name: "n9".to_owned(), address: "far:9".to_owned(), ..Member::default() }];
     let why = Some(watch_end::Why::NotHeld(WatchNotHeld { oldest: Some(at(oldest)), members }));
-    said(Event::End(WatchEnd { why }))
+    response(Event::End(WatchEnd { why }))
 }
 
-fn will_say(fake: &Fake, watches: impl IntoIterator<Item = Vec<WatchResponse>>) {
+fn will_send(fake: &Fake, watches: impl IntoIterator<Item = Vec<WatchResponse>>) {
     fake.script.lock().unwrap().watches.extend(watches);
 }
 
-/// Starts of the watches that a node was asked for.
+/// The start positions that a node was asked for.
 fn starts(fake: &Fake) -> Vec<Option<Start>> {
     fake.script.lock().unwrap().watch_requests.iter().map(|request| request.start.clone()).collect()
 }
@@ -97,10 +104,10 @@ async fn watch(fakes: &[Fake], from: WatchFrom) -> Watch {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_where_it_was_when_a_stream_breaks() {
+async fn a_watch_resumes_when_a_stream_breaks() {
     let fakes = cluster(1);
-    // The second one breaks within a transaction: what has come of that is forgotten.
-    will_say(
+    // The second stream breaks within a transaction, whose first part must be discarded.
+    will_send(
         &fakes[0],
         [
             vec![begin(5), txn(5, 7), progress(9)],
@@ -122,16 +129,16 @@ async fn a_watch_goes_on_where_it_was_when_a_stream_breaks() {
     );
     let error = watch.next().await.unwrap_err();
     assert!(matches!(error, WatchError::Unavailable(_)), "{error}");
-    // Asked again, it goes on.
-    will_say(&fakes[0], [vec![begin(12), txn(12, 13)]]);
+    // The next call resumes.
+    will_send(&fakes[0], [vec![begin(12), txn(12, 13)]]);
     assert_eq!(watch.next().await.unwrap().txn_id, 13);
 }
 
-/// Who keeps positions must have one before the first transaction comes: what came while he was away is else passed over.
+/// An application needs a position to save before the first transaction. Otherwise a restart would skip changes.
 #[tokio::test]
-async fn a_watch_says_where_it_begins_before_anything_comes() {
+async fn a_watch_reports_its_start_before_the_first_transaction() {
     let fakes = cluster(1);
-    will_say(&fakes[0], [vec![begin(7), progress(8), txn(8, 9)]]);
+    will_send(&fakes[0], [vec![begin(7), progress(8), txn(8, 9)]]);
     let mut watch = watch(&fakes, WatchFrom::Now).await;
     let mut found = Vec::new();
     for _ in 0..3 {
@@ -144,19 +151,19 @@ async fn a_watch_says_where_it_begins_before_anything_comes() {
 
 /// The read point of the scripted nodes is txn 7 of timeline 1.
 #[tokio::test]
-async fn a_watch_begins_at_the_call_and_changes_of_the_client_are_behind_it() {
+async fn a_watch_from_now_sees_the_clients_next_write() {
     let fakes = cluster(1);
     let (late, begun) = (Duration::from_millis(150), Instant::now());
     let client = Client::connect([fakes[0].address.clone()], Options::default()).await.unwrap();
     fakes[0].answer([Answer::Late(late)]);
     let mut watch = client.watch("t", WatchOptions::default());
     client.put("t", "k", "v").await.unwrap();
-    assert!(begun.elapsed() >= late, "the place must be known before");
-    will_say(&fakes[0], [vec![begin(7), txn(7, 8)]]);
+    assert!(begun.elapsed() >= late, "the write must wait for the start position");
+    will_send(&fakes[0], [vec![begin(7), txn(7, 8)]]);
     assert_eq!(watch.next().await.unwrap().txn_id, 8);
     let after = WatchPosition { database_id: String::new(), timeline: 1, txn_id: 7 };
     assert_eq!(starts(&fakes[0]), [Some(Start::After(after))]);
-    // One that is dropped at once holds nothing up.
+    // A dropped watch does not block writes.
     fakes[0].answer([Answer::Hang]);
     drop(client.watch("t", WatchOptions::default()));
     fakes[0].script.lock().unwrap().answers.clear();
@@ -164,7 +171,7 @@ async fn a_watch_begins_at_the_call_and_changes_of_the_client_are_behind_it() {
 }
 
 #[tokio::test]
-async fn what_comes_twice_too_late_or_behind_a_gap_is_an_error_and_never_delivered() {
+async fn a_repeated_late_or_skipped_transaction_is_an_error() {
     let bad = [
         vec![begin(5), txn(5, 7), txn(5, 7)],
         vec![begin(5), txn(5, 7), txn(7, 7)],
@@ -177,23 +184,23 @@ async fn what_comes_twice_too_late_or_behind_a_gap_is_an_error_and_never_deliver
     ];
     for messages in bad {
         let fakes = cluster(1);
-        will_say(&fakes[0], [messages.clone()]);
+        will_send(&fakes[0], [messages.clone()]);
         let mut watch = watch(&fakes, WatchFrom::After(Position::after_txn(5))).await;
         assert_eq!(watch.next().await.unwrap().txn_id, 7);
         let error = watch.next().await.unwrap_err();
         assert!(matches!(error, WatchError::OutOfOrder { .. }), "{messages:?}: {error}");
     }
     let fakes = cluster(1);
-    will_say(&fakes[0], [vec![begin(5)]]);
+    will_send(&fakes[0], [vec![begin(5)]]);
     let mut watch = watch(&fakes, WatchFrom::After(Position::after_txn(4))).await;
     assert!(matches!(watch.next().await, Err(WatchError::OutOfOrder { .. })), "a gap at the beginning");
 }
 
 #[tokio::test]
-async fn a_position_that_one_node_does_not_hold_is_asked_for_at_all_others() {
+async fn a_purged_position_is_tried_on_all_other_nodes() {
     let fakes = cluster(3);
     for (fake, oldest) in fakes.iter().zip([90, 70, 80]) {
-        will_say(fake, [vec![not_held(oldest)]]);
+        will_send(fake, [vec![not_held(oldest)]]);
     }
     let mut refused = watch(&fakes, WatchFrom::After(Position::after_txn(5))).await;
     match refused.next().await.unwrap_err() {
@@ -204,9 +211,9 @@ async fn a_position_that_one_node_does_not_hold_is_asked_for_at_all_others() {
         other => panic!("{other}"),
     }
     assert!(fakes.iter().all(|fake| starts(fake).len() == 1), "each of them once");
-    will_say(&fakes[0], [vec![not_held(90)], vec![not_held(90)]]);
-    will_say(&fakes[1], [vec![not_held(70)], vec![not_held(70)]]);
-    will_say(&fakes[2], [vec![begin(5), txn(5, 6)]]);
+    will_send(&fakes[0], [vec![not_held(90)], vec![not_held(90)]]);
+    will_send(&fakes[1], [vec![not_held(70)], vec![not_held(70)]]);
+    will_send(&fakes[2], [vec![begin(5), txn(5, 6)]]);
     let mut watch = watch(&fakes, WatchFrom::After(Position::after_txn(5))).await;
     assert_eq!(watch.next().await.unwrap().txn_id, 6);
     assert_eq!(watch.node(), Some(fakes[2].address.as_str()));
