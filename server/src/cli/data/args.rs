@@ -1,33 +1,65 @@
-//! What `get` and `scan` may show.
+//! Options that several data commands share.
 
-use calamus_client::{Client, ReadAs, SeenTxn};
+use calamus_client::{Client, KeyRange, Position, Range, ReadAs, SeenTxn, Tree};
 use clap::Args;
 
+use super::bytes;
+use crate::cli::Failure;
 use crate::cli::common::say_if_not_there_yet;
+
+/// A range of keys.
+#[derive(Clone, Debug, Default, Args)]
+pub struct RangeArgs {
+    /// Only keys with this prefix.
+    #[arg(long, conflicts_with_all = ["from", "to"], allow_hyphen_values = true)]
+    prefix: Option<String>,
+    /// Start at this key.
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    from: Option<String>,
+    /// Stop before this key.
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    to: Option<String>,
+}
+
+impl RangeArgs {
+    pub(super) fn is_given(&self) -> bool {
+        self.prefix.is_some() || self.from.is_some() || self.to.is_some()
+    }
+
+    /// Passes the bounds on unchanged, so that the node rejects a start after the end.
+    pub(super) fn range(&self, hex: bool) -> Result<KeyRange, Failure> {
+        let parse = |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
+        let (start, end) = (parse(&self.from, "--from")?.into(), parse(&self.to, "--to")?.into());
+        Ok(Range { start, end, prefix: parse(&self.prefix, "--prefix")?.into() }.into())
+    }
+}
 
 /// The options of reads.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ReadArgs {
-    /// What the node has applied, without asking the others: may be old. The JSON of `get` says how old.
+    /// Read the node's own state without a quorum round. The data may be stale; `get --json` reports its age.
     #[arg(long)]
     local: bool,
-    /// With --local: not older than this transaction, which `put`, `del`, `txn` or an earlier read told. The node waits for it.
+    /// With --local: wait until the node has applied this transaction, as reported by `put`, `del`, `txn` or an earlier
+    /// read.
     #[arg(long, requires = "local", value_name = "TXN")]
     at_least_txn: Option<u64>,
-    /// The timeline that this transaction is of: a number of a time before a restore is refused then.
+    /// The timeline of that transaction. Rejects a txn id from before a restore.
     #[arg(long, requires = "at_least_txn", value_name = "N")]
     timeline: Option<u64>,
 }
 
 impl ReadArgs {
-    /// Says beside the read if it waits for a transaction that does not exist yet.
-    pub(super) fn explain_wait(&self, client: &Client) {
-        if let Some(txn_id) = self.at_least_txn {
+    /// Returns a handle that reads with these options. Warns concurrently if `--at-least-txn` does not exist yet.
+    pub(super) fn tree(&self, client: &Client, name: &str) -> Tree {
+        let at_least = self.at_least_txn.map(|txn_id| {
             tokio::spawn(say_if_not_there_yet(client.clone(), txn_id, "the read waits for it; check --at-least-txn"));
-        }
+            Position { timeline: self.timeline.unwrap_or(0), ..Position::after_txn(txn_id) }
+        });
+        if self.local { client.tree(name).local(at_least) } else { client.tree(name) }
     }
 
-    /// The same for the client.
+    /// These options for the client's low-level calls.
     pub fn read_as(&self) -> ReadAs {
         if !self.local {
             return ReadAs::linearizable();

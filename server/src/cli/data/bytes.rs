@@ -1,27 +1,28 @@
-//! Bytes on the command line, in lines and in JSON.
+//! Converts bytes to and from arguments, output lines and JSON.
 
 use std::fmt::Write;
 
-use serde_json::{Map, Value};
+use calamus_client::KeyValue;
+use serde_json::{Map, Value, json};
 
 use crate::cli::{Exit, Failure};
 
-/// Text as its bytes, or hex digits as the bytes they mean.
+/// Parses an argument as text or as hex digits. `what` names it in errors.
 pub(in crate::cli) fn parse(text: &str, hex: bool, what: &str) -> Result<Vec<u8>, Failure> {
     if !hex {
         return Ok(text.as_bytes().to_owned());
     }
     from_hex(text).map_err(|why| {
         let what = format!("{what} `{}` is not hex digits", shorten(text));
-        Failure::new(what, why, "two digits a byte, for example 00ff; without --hex it is taken as text")
+        Failure::new(what, why, "use two digits per byte, for example 00ff; without --hex it is taken as text")
             .with_exit(Exit::Usage)
     })
 }
 
-/// The bytes that these hex digits mean; spaces are not allowed.
+/// Decodes hex digits. Spaces are not allowed.
 pub(super) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
     let digit = |(at, c): (usize, char)| {
-        let value = c.to_digit(16).ok_or_else(|| format!("`{c}` at position {at} is no hex digit"))?;
+        let value = c.to_digit(16).ok_or_else(|| format!("`{c}` at position {at} is not a hex digit"))?;
         Ok(u8::try_from(value).expect("a hex digit is below 16"))
     };
     let digits = text.chars().enumerate().map(digit).collect::<Result<Vec<u8>, String>>()?;
@@ -31,41 +32,32 @@ pub(super) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
     Ok(digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
-/// Two digits a byte.
 pub(in crate::cli) fn to_hex(bytes: &[u8]) -> String {
     let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-/// One line for people: UTF-8 as it is; tab, line end, backslash, other control characters and bytes that are no UTF-8 escaped,
-/// so that every byte string has a line of its own.
+/// Escapes backslashes, control characters and invalid UTF-8, so that distinct byte strings give distinct single lines.
 pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
     let mut line = String::with_capacity(bytes.len());
+    let push_hex = |line: &mut String, bytes: &[u8]| {
+        bytes.iter().for_each(|byte| write!(line, "\\x{byte:02x}").expect("writing to a string cannot fail"));
+    };
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
-                '\\' => line.push_str("\\\\"),
-                '\t' => line.push_str("\\t"),
-                '\n' => line.push_str("\\n"),
-                '\r' => line.push_str("\\r"),
-                c if c.is_control() => {
-                    let mut utf8 = [0; 4];
-                    for byte in c.encode_utf8(&mut utf8).bytes() {
-                        write!(line, "\\x{byte:02x}").expect("a string takes all");
-                    }
-                }
+                '\\' | '\t' | '\n' | '\r' => line.extend(c.escape_default()),
+                c if c.is_control() => push_hex(&mut line, c.encode_utf8(&mut [0; 4]).as_bytes()),
                 c => line.push(c),
             }
         }
-        for byte in chunk.invalid() {
-            write!(line, "\\x{byte:02x}").expect("a string takes all");
-        }
+        push_hex(&mut line, chunk.invalid());
     }
     line
 }
 
-/// Sets `name` to the text, null if the bytes are none, and `name_hex` to the bytes as hex digits: the same fields whatever the
-/// bytes are. With `hex`, the digits alone.
+/// Sets `NAME_hex` to the hex digits. Without `hex`, also sets `NAME` to the text, or to null if the bytes are not
+/// UTF-8, so that the set of fields does not depend on the data.
 pub(in crate::cli) fn set_json(object: &mut Map<String, Value>, name: &str, bytes: &[u8], hex: bool) {
     if !hex {
         object.insert(name.to_owned(), std::str::from_utf8(bytes).ok().into());
@@ -73,18 +65,27 @@ pub(in crate::cli) fn set_json(object: &mut Map<String, Value>, name: &str, byte
     object.insert(format!("{name}_hex"), to_hex(bytes).into());
 }
 
-/// The bytes that the fields `name` and `name_hex` mean; `None` for neither. Both may be there if they agree.
+/// Returns `object` with the fields of [`set_json`] added.
+pub(super) fn with_bytes(mut object: Value, name: &str, bytes: &[u8], hex: bool) -> Value {
+    set_json(object.as_object_mut().expect("the caller passes an object"), name, bytes, hex);
+    object
+}
+
+pub(super) fn entry_json(entry: &KeyValue, keys_only: bool, hex: bool) -> Value {
+    let object = with_bytes(json!({ "version": entry.version }), "key", &entry.key, hex);
+    if keys_only { object } else { with_bytes(object, "value", &entry.value, hex) }
+}
+
+/// Decodes the fields `NAME` and `NAME_hex`, or returns `None` if both are absent. If both are present, they must agree.
 pub(super) fn from_json(name: &str, text: Option<String>, hex: Option<String>) -> Result<Option<Vec<u8>>, String> {
     let hex = hex.map(|hex| from_hex(&hex).map_err(|why| format!("`{name}_hex`: {why}"))).transpose()?;
     match (text.map(String::into_bytes), hex) {
-        (Some(text), Some(hex)) if text != hex => {
-            Err(format!("`{name}` and `{name}_hex` differ, and so exclude each other; remove one of them"))
-        }
+        (Some(text), Some(hex)) if text != hex => Err(format!("`{name}` and `{name}_hex` differ; remove one of them")),
         (text, hex) => Ok(text.or(hex)),
     }
 }
 
-/// The beginning, for a message.
+/// Truncates text for a message.
 pub(super) fn shorten(text: &str) -> String {
     match text.char_indices().nth(40) {
         Some((at, _)) => format!("{}...", &text[..at]),
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_goes_both_ways_and_bad_digits_are_named() {
+    fn hex_round_trips_and_bad_digits_are_named() {
         let all: Vec<u8> = (0..=255).collect();
         assert_eq!(from_hex(&to_hex(&all)).unwrap(), all);
         assert_eq!(from_hex("00Ff").unwrap(), [0, 255]);
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn text_beside_hex_is_taken_only_if_they_agree() {
+    fn text_and_hex_fields_must_agree() {
         let read = |text: &str| from_json("key", Some(text.to_owned()), Some("61".to_owned()));
         assert_eq!(read("a"), Ok(Some(b"a".to_vec())));
         assert!(read("edited").unwrap_err().contains("`key` and `key_hex` differ"));

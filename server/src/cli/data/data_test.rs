@@ -1,4 +1,4 @@
-//! The data commands against a node over a plain map.
+//! The data commands against a fake node.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -7,38 +7,29 @@ use std::path::Path;
 use clap::Parser;
 use serde_json::Value;
 
-use super::fake_test::{End, Fake};
+use super::fake_test::{Fake, InjectedFault};
 use super::*;
 
 #[derive(Parser)]
-struct Line {
+struct DataCli {
     #[command(subcommand)]
     command: DataCommand,
 }
 
-fn parse(line: &[&str]) -> Result<DataCommand, clap::Error> {
-    Line::try_parse_from([&["calamus"], line].concat()).map(|line| line.command)
+pub(super) fn parse(line: &[&str]) -> Result<DataCommand, clap::Error> {
+    DataCli::try_parse_from([&["calamus"], line].concat()).map(|line| line.command)
 }
 
 pub(super) async fn run(fake: &Fake, line: &[&str]) -> Result<Exit, Failure> {
-    match parse(&[line, &["--endpoints", &fake.address, "--json"]].concat()).unwrap() {
-        DataCommand::Get(args) => get::run(args).await,
-        DataCommand::Put(args) => put::run(args).await,
-        DataCommand::Del(args) => del::run(args).await,
-        DataCommand::Scan(args) => scan::run(args).await,
-        DataCommand::Trees(args) => trees::run(args).await,
-        DataCommand::Txn(args) => txn::run(args).await,
-        DataCommand::Load(args) => load::run(args).await,
-        DataCommand::Session(args) => session::close::run(args).await,
-    }
+    execute(parse(&[line, &["--endpoints", &fake.address, "--json"]].concat()).unwrap()).await
 }
 
-fn exit(result: Result<Exit, Failure>) -> Exit {
+pub(super) fn exit(result: Result<Exit, Failure>) -> Exit {
     result.unwrap_or_else(|failure| failure.exit)
 }
 
 #[tokio::test]
-async fn values_go_in_and_come_back_and_the_exit_code_says_how() {
+async fn values_round_trip_with_the_documented_exit_codes() {
     let fake = Fake::start().await;
     assert_eq!(exit(run(&fake, &["get", "t", "k"]).await), Exit::No);
     assert_eq!(exit(run(&fake, &["put", "t", "k", "-v"]).await), Exit::Done);
@@ -59,24 +50,24 @@ async fn values_go_in_and_come_back_and_the_exit_code_says_how() {
 #[tokio::test]
 async fn not_committed_and_unknown_have_exit_codes_of_their_own_and_unknown_is_not_repeated() {
     let fake = Fake::start().await;
-    fake.state.lock().unwrap().ends.push_back(Some(End::Refused { retryable: false }));
+    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::Refused { retryable: false }));
     assert_eq!(exit(run(&fake, &["put", "t", "k", "v"]).await), Exit::Failed);
-    fake.state.lock().unwrap().ends.push_back(Some(End::UnknownButDone));
+    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::UnknownButDone));
     let failure = run(&fake, &["put", "t", "k", "v"]).await.unwrap_err();
     assert!(failure.exit == Exit::Unknown && failure.to_string().contains("read before you try again"), "{failure}");
     assert_eq!(fake.state.lock().unwrap().txns, 2);
 }
 
 #[tokio::test]
-async fn guards_that_fail_after_an_unknown_attempt_are_no_answer() {
+async fn guards_that_fail_after_an_unknown_attempt_leave_the_outcome_unknown() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("txn.json");
     let text = r#"{"guards": [{"tree": "t", "key": "k", "exists": false}],
                    "operations": [{"put": {"tree": "t", "key": "k", "value": "v"}}]}"#;
     fs::write(&path, text).unwrap();
-    // The first attempt is committed and says that it does not know; the second finds what it wrote.
-    fake.state.lock().unwrap().ends.push_back(Some(End::UnknownButDone));
+    // The first attempt commits but reports an unknown outcome. The retry finds its write.
+    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::UnknownButDone));
     let failure = run(&fake, &["txn", path.to_str().unwrap(), "--idempotent"]).await.unwrap_err();
     assert!(failure.exit == Exit::Unknown && failure.to_string().contains("earlier attempt"), "{failure}");
     assert_eq!(fake.state.lock().unwrap().txns, 2);
@@ -106,13 +97,13 @@ async fn a_scan_has_a_line_for_each_entry() {
         run(&fake, &["put", "t", &bytes::to_hex(key.as_bytes()), value, "--hex"]).await.unwrap();
     }
     let DataCommand::Scan(args) = parse(&["scan", "t", "--endpoints", &fake.address]).unwrap() else { panic!() };
-    let client = args_client(&fake).await;
     let mut out = Vec::new();
-    assert_eq!(scan::scan(&client, &args, calamus_client::range::all(), &mut out).await.unwrap(), 3);
+    assert_eq!(scan::scan(&args, &mut out).await.unwrap(), 3);
     assert_eq!(String::from_utf8(out).unwrap(), "a1\t\\x00\na2\thi\nb\t\\xff\n");
-    let DataCommand::Scan(args) = parse(&["scan", "t", "--json"]).unwrap() else { panic!() };
+    let line = ["scan", "t", "--json", "--prefix", "a2", "--endpoints", &fake.address];
+    let DataCommand::Scan(args) = parse(&line).unwrap() else { panic!() };
     let mut out = Vec::new();
-    scan::scan(&client, &args, calamus_client::range::prefix("a2"), &mut out).await.unwrap();
+    scan::scan(&args, &mut out).await.unwrap();
     assert_eq!(
         String::from_utf8(out).unwrap(),
         "{\"key\":\"a2\",\"key_hex\":\"6132\",\"value\":\"hi\",\"value_hex\":\"6869\",\"version\":2}\n"
@@ -163,10 +154,11 @@ fn every_form_of_a_transaction_is_understood_and_bad_ones_are_named() {
         (r#"{"guards":[{"tree":"t","key":"k"}]}"#, "guards[0]"),
         (r#"{"guards":[{"tree":"t","key":"k","exists":true,"value":"v"}]}"#, "exactly one"),
         (r#"{"operations":[{"put":{"tree":"t","key":"k"}}]}"#, "operations[0]: `value`"),
-        (r#"{"operations":[{"put":{"tree":"t","key":"k","key_hex":"00","value":""}}]}"#, "exclude"),
+        (r#"{"operations":[{"put":{"tree":"t","key":"k","key_hex":"00","value":""}}]}"#, "differ"),
         (r#"{"otherwise":[{"get":{"tree":"t","key_hex":"0"}}]}"#, "otherwise[0]: `key_hex`"),
         (r#"{"operations":[{"get":{"tree":"t","key":"k","value":"v"}}]}"#, "`get` takes no `value`"),
         (r#"{"operations":[{"scan":{"tree":"t","prefix":"p","end":"b"}}]}"#, "`prefix` excludes"),
+        (r#"{"operations":[{"delete_range":{"tree":"t","key":"k"}}]}"#, "`delete_range` takes no `key`"),
         (r#"{"operations":[{"fly":{"tree":"t"}}]}"#, "fly"),
     ];
     for (text, named) in bad {
@@ -184,7 +176,7 @@ fn acknowledged(path: &Path) -> BTreeSet<String> {
     fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// The summary of the load that a command line describes.
+/// Loads `dir/in`, with a position file and a file of acknowledged keys.
 async fn load(fake: &Fake, dir: &Path, more: &[&str]) -> Result<Exit, Failure> {
     let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let (input, position, acknowledged) = (file("in"), file("position"), file("acknowledged"));
@@ -193,12 +185,17 @@ async fn load(fake: &Fake, dir: &Path, more: &[&str]) -> Result<Exit, Failure> {
 }
 
 #[tokio::test]
-async fn a_load_resolves_what_is_unknown_and_tries_again_what_was_refused_for_now() {
+async fn a_load_retries_unknown_outcomes_and_temporary_rejections() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     documents(&dir.path().join("in"), 1000);
-    let ends = [Some(End::UnknownButDone), None, Some(End::Refused { retryable: true }), Some(End::UnknownAndNotDone)];
-    fake.state.lock().unwrap().ends.extend(ends.iter().cycle().take(24));
+    let faults = [
+        Some(InjectedFault::UnknownButDone),
+        None,
+        Some(InjectedFault::Refused { retryable: true }),
+        Some(InjectedFault::UnknownAndNotDone),
+    ];
+    fake.state.lock().unwrap().faults.extend(faults.iter().cycle().take(24));
     assert_eq!(load(&fake, dir.path(), &["--batch", "10", "--clients", "4"]).await.unwrap(), Exit::Done);
     let state = fake.state.lock().unwrap();
     assert_eq!(state.map.len(), 1000);
@@ -208,7 +205,7 @@ async fn a_load_resolves_what_is_unknown_and_tries_again_what_was_refused_for_no
 }
 
 #[tokio::test]
-async fn a_load_that_was_stopped_goes_on_where_all_before_is_acknowledged() {
+async fn a_stopped_load_resumes_at_the_first_unacknowledged_batch() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     documents(&dir.path().join("in"), 500);
@@ -224,15 +221,15 @@ async fn a_load_that_was_stopped_goes_on_where_all_before_is_acknowledged() {
     fake.state.lock().unwrap().refuse_after = None;
     let before = fake.state.lock().unwrap().txns;
     assert_eq!(load(&fake, dir.path(), &["--batch", "10", "--clients", "3"]).await.unwrap(), Exit::Done);
-    assert_eq!(fake.state.lock().unwrap().txns - before, (500 - lines) / 10, "what is acknowledged is not sent again");
+    assert_eq!(fake.state.lock().unwrap().txns - before, (500 - lines) / 10, "acknowledged batches are not resent");
     assert_eq!(fake.state.lock().unwrap().map.len(), 500);
     // Nothing is left to do.
     assert_eq!(load(&fake, dir.path(), &[]).await.unwrap(), Exit::Done);
-    // What was appended since is loaded.
+    // Appended documents are loaded.
     documents(&dir.path().join("in"), 501);
     assert_eq!(load(&fake, dir.path(), &[]).await.unwrap(), Exit::Done);
     assert_eq!(fake.state.lock().unwrap().map.len(), 501);
-    // Another file under the same name is another load.
+    // A different file with the same name is rejected.
     fs::write(dir.path().join("in"), "{\"id\":1}").unwrap();
     let failure = load(&fake, dir.path(), &[]).await.unwrap_err().to_string();
     assert!(failure.contains("size"), "{failure}");
@@ -257,7 +254,7 @@ async fn an_outcome_that_stays_unknown_ends_the_load_as_unknown() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     documents(&dir.path().join("in"), 10);
-    fake.state.lock().unwrap().ends.extend(vec![Some(End::UnknownAndNotDone); 100_000]);
+    fake.state.lock().unwrap().faults.extend(vec![Some(InjectedFault::UnknownAndNotDone); 100_000]);
     let failure = load(&fake, dir.path(), &["--give-up", "1"]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::Unknown, "{failure}");
 }
@@ -278,7 +275,7 @@ async fn an_input_that_cannot_be_read_is_named() {
 }
 
 #[test]
-fn a_transaction_to_wait_for_is_for_local_reads() {
+fn at_least_txn_requires_local() {
     for command in [&["get", "t", "k"][..], &["scan", "t"]] {
         let with = |flags: &[&str]| parse(&[command, flags].concat()).is_ok();
         assert!(

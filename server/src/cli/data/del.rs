@@ -1,56 +1,28 @@
 //! `calamus del TREE KEY`, `calamus del TREE --prefix P`, `calamus del TREE --from A --to B`, `calamus del TREE --all`
 //!
-//! A range goes in parts, so that it may have any size. Its keys are gone once they are deleted: so the same command goes on
-//! where one before it was stopped.
+//! A range is deleted in parts, so it may have any size. An interrupted delete needs no saved state: the same command
+//! deletes the keys that remain.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::Duration;
 
-use calamus_client::proto::operation_result::Kind;
-use calamus_client::{Client, Committed, Outcome, Range, RangeDelete, Txn, TxnError};
+use calamus_client::{Committed, Op, OpResult, Outcome, RangeDelete, Txn, TxnError};
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
+use super::args::RangeArgs;
 use super::session::{self, SessionArgs};
-use super::{DataArgs, bytes, next_step, print_done};
+use super::{DataArgs, bytes, committed_json, next_step, print_done};
 use crate::cli::{Exit, Failure};
 
-/// How often it is said how far a long delete is.
-const TELL_EVERY: Duration = Duration::from_secs(2);
-
-/// A range on the command line.
-#[derive(Clone, Debug, Default, Args)]
-pub struct RangeArgs {
-    /// Keys that begin with this.
-    #[arg(long, conflicts_with_all = ["from", "to"], allow_hyphen_values = true)]
-    pub(super) prefix: Option<String>,
-    /// Keys from this one.
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-    pub(super) from: Option<String>,
-    /// Keys before this one.
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-    pub(super) to: Option<String>,
-}
-
-impl RangeArgs {
-    /// Whether any bound was given.
-    pub(super) fn is_given(&self) -> bool {
-        self.prefix.is_some() || self.from.is_some() || self.to.is_some()
-    }
-
-    pub(super) fn range(&self, hex: bool) -> Result<Range, Failure> {
-        let parse = |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
-        let (start, end) = (parse(&self.from, "--from")?.into(), parse(&self.to, "--to")?.into());
-        Ok(Range { start, end, prefix: parse(&self.prefix, "--prefix")?.into() })
-    }
-}
+const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// Options of `del`.
 #[derive(Clone, Debug, Args)]
 #[command(
-    after_help = "A large range is deleted in parts, while others write; --timeout holds for each part. If the command is \
-stopped, the same command deletes the rest."
+    after_help = "A large range is deleted in parts, without blocking other writers; --timeout applies to each part. If the \
+                  command is interrupted, run it again to delete the rest."
 )]
 pub struct DelArgs {
     /// The tree.
@@ -60,10 +32,10 @@ pub struct DelArgs {
     key: Option<String>,
     #[command(flatten)]
     range: RangeArgs,
-    /// All keys of the tree. The tree stays.
+    /// Delete all keys, but keep the tree.
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     all: bool,
-    /// Delete the range in one transaction, all of it or nothing. Others wait meanwhile.
+    /// Delete the range in one transaction. Other writers wait until it is done.
     #[arg(long, conflicts_with = "key")]
     atomic: bool,
     /// Keys are hex digits.
@@ -76,89 +48,48 @@ pub struct DelArgs {
 }
 
 pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
-    let txn = match &args.key {
-        Some(key) => Txn::new().delete(&args.tree, bytes::parse(key, args.hex, "key")?),
+    let op = match &args.key {
+        Some(key) => Op::delete(&args.tree, bytes::parse(key, args.hex, "key")?),
         None => {
-            assert!(args.range.is_given() || args.all, "clap asks for a key or a bound");
+            assert!(args.range.is_given() || args.all, "clap requires a key or a range");
             let range = args.range.range(args.hex)?;
             if !args.atomic && !args.session.is_given() {
-                let client = args.data.connect().await?;
-                return in_parts(&args, client.delete_range(&args.tree, range)).await;
+                return in_parts(&args, args.data.connect().await?.tree(&args.tree).delete_range(range)).await;
             }
-            Txn::new().delete_range(&args.tree, range)
+            Op::delete_range(&args.tree, range)
         }
     };
-    del(&args.data.connect().await?, &args, txn).await
+    session::run(&args.data, &args.session, "del", Txn::new().then(op), |done| report(&args, done)).await
 }
 
-pub(super) async fn del(client: &Client, args: &DelArgs, txn: Txn) -> Result<Exit, Failure> {
-    session::run(&args.data, &args.session, client, ("del", txn), |done| told(args, done)).await
-}
-
-/// Deletes a range part by part, and says on stderr how far it is.
+/// Deletes a range part by part. Progress goes to stderr, as one updating line on a terminal; write errors there are ignored.
 async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failure> {
-    let mut told = Instant::now();
-    let mut progress = Progress { drawn: false };
-    let mut stop = std::pin::pin!(tokio::signal::ctrl_c());
-    loop {
+    let (mut reported, mut line_is_open) = (Instant::now(), false);
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let ended = loop {
         let part = tokio::select! {
             part = delete.next_part() => part,
-            Ok(()) = &mut stop => {
-                progress.end();
-                return Err(stopped(args, &delete, None));
-            }
+            Ok(()) = &mut interrupt => break Err(None),
         };
-        match part {
-            Ok(true) if delete.rest().is_some() => {}
-            Ok(_) => break,
-            Err(error) => {
-                progress.end();
-                return Err(stopped(args, &delete, Some(&error)));
-            }
+        if part.is_err() || delete.next_key().is_none() {
+            break part.map_err(Some);
         }
-        if told.elapsed() >= TELL_EVERY {
-            told = Instant::now();
-            progress.tell(delete.deleted());
+        if reported.elapsed() >= PROGRESS_EVERY {
+            (reported, line_is_open) = (Instant::now(), stderr().is_terminal());
+            let (before, after) = if line_is_open { ("\r", "") } else { ("", " so far\n") };
+            let _ = write!(stderr(), "{before}{} deleted{after}", delete.deleted());
         }
-    }
-    progress.end();
-    let (attempts, unknown_attempts) = delete.attempts();
-    let (deleted, txn_id, parts) = (delete.deleted(), delete.txn_id(), delete.parts());
-    let line = match (args.data.json(), deleted, parts) {
-        (true, ..) => json!({
-            "outcome": "committed", "txn_id": txn_id, "deleted": deleted, "attempts": attempts,
-            "unknown_attempts": unknown_attempts, "parts": parts,
-        })
-        .to_string(),
-        (_, 0, _) => "nothing to delete".to_owned(),
-        (_, _, 1) => format!("{deleted} deleted, committed as txn {txn_id}"),
-        _ => format!("{deleted} deleted in {parts} parts, the last committed as txn {txn_id}"),
     };
+    if line_is_open {
+        let _ = writeln!(stderr());
+    }
+    ended.map_err(|error| stopped(args, &delete, error.as_ref()))?;
+    let txn_id = delete.txn_id().unwrap_or(0);
+    let line = summary(args, txn_id, delete.deleted(), delete.attempts(), Some(delete.parts()));
     print_done(&format!("{line}\n"), txn_id, Exit::Done)
 }
 
-/// How far a delete is, on stderr: one line that changes on a terminal, else a line each time.
-struct Progress {
-    drawn: bool,
-}
-
-impl Progress {
-    /// Where stderr takes nothing, the delete goes on all the same.
-    fn tell(&mut self, deleted: u64) {
-        let mut out = stderr().lock();
-        self.drawn = out.is_terminal();
-        let _ = if self.drawn { write!(out, "\r{deleted} deleted") } else { writeln!(out, "{deleted} deleted so far") };
-        let _ = out.flush();
-    }
-
-    fn end(&mut self) {
-        if std::mem::take(&mut self.drawn) {
-            let _ = writeln!(stderr().lock());
-        }
-    }
-}
-
-/// The delete ended before its end, by an error or because the user wants so. What was deleted stays deleted.
+/// Reports a delete that ended early, because of `error` or else Ctrl+C. Committed parts stay deleted.
 fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Failure {
     let deleted = delete.deleted();
     if let Some(error) = error.filter(|_| deleted == 0) {
@@ -170,10 +101,10 @@ fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Fa
     };
     let mut document = json!({
         "outcome": "unknown", "error": reason, "message": message, "attempts": attempts, "deleted": deleted,
-        "txn_id": delete.txn_id(),
+        "txn_id": delete.txn_id().unwrap_or(0),
     });
-    if let (Some(rest), Value::Object(object)) = (delete.rest(), &mut document) {
-        bytes::set_json(object, "next", &rest.start, args.hex);
+    if let Some(key) = delete.next_key() {
+        document = bytes::with_bytes(document, "next", key, args.hex);
     }
     args.data.client.tell(&document);
     let why = match error.map(TxnError::outcome) {
@@ -186,25 +117,29 @@ fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Fa
     Failure::new(format!("del: stopped after {deleted} keys, which stay deleted"), why, next).with_exit(Exit::Unknown)
 }
 
-fn told(args: &DelArgs, done: &Committed) -> (String, Exit) {
-    let deleted = match done.results.first().and_then(|result| result.kind.as_ref()) {
-        Some(Kind::Delete(one)) => u64::from(one.previous_version != 0),
-        Some(Kind::DeleteRange(range)) => range.deleted,
+fn report(args: &DelArgs, done: &Committed) -> (String, Exit) {
+    let deleted = match done.result(0) {
+        Some(OpResult::Delete { previous_version: Some(_) }) => 1,
+        Some(OpResult::DeleteRange { deleted }) => deleted,
         _ => 0,
     };
-    let line = if args.data.json() {
-        let (attempts, unknown_attempts) = (done.attempts, done.unknown_attempts);
-        json!({
-            "outcome": "committed", "txn_id": done.txn_id, "deleted": deleted, "attempts": attempts,
-            "unknown_attempts": unknown_attempts,
-        })
-        .to_string()
-    } else if deleted == 0 {
-        "nothing to delete".to_owned()
-    } else {
-        format!("{deleted} deleted, committed as txn {}", done.txn_id)
-    };
-    // A range may well be empty; a key that was named is missed.
+    // An empty range is normal, but a missing key has its own exit code.
     let exit = if deleted == 0 && args.key.is_some() { Exit::No } else { Exit::Done };
-    (format!("{line}\n"), exit)
+    (summary(args, done.txn_id, deleted, (done.attempts, done.unknown_attempts), None), exit)
+}
+
+fn summary(args: &DelArgs, txn_id: u64, deleted: u64, attempts: (u32, u32), parts: Option<u32>) -> String {
+    if args.data.json() {
+        let mut document = committed_json(txn_id, attempts);
+        document["deleted"] = deleted.into();
+        if let Some(parts) = parts {
+            document["parts"] = parts.into();
+        }
+        return document.to_string();
+    }
+    match (deleted, parts) {
+        (0, _) => "nothing to delete".to_owned(),
+        (_, Some(parts @ 2..)) => format!("{deleted} deleted in {parts} parts, the last committed as txn {txn_id}"),
+        _ => format!("{deleted} deleted, committed as txn {txn_id}"),
+    }
 }

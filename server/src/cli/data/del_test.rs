@@ -1,22 +1,15 @@
-//! `calamus del` of a range, against a node over a plain map.
+//! Range deletes against a fake node.
 
-use clap::Parser;
-
-use super::fake_test::{End, Fake};
+use super::data_test::parse;
+use super::fake_test::{Fake, InjectedFault};
 use super::*;
-
-#[derive(Parser)]
-struct Line {
-    #[command(flatten)]
-    del: del::DelArgs,
-}
 
 async fn del(fake: &Fake, line: &[&str]) -> Result<Exit, Failure> {
     let options = ["--endpoints", &fake.address, "--timeout", "1"];
-    del::run(Line::try_parse_from([&["del", "t"], line, &options].concat()).unwrap().del).await
+    execute(parse(&[&["del", "t"], line, &options].concat()).unwrap()).await
 }
 
-/// A node with 95 keys, which deletes ten of them at a time.
+/// A node with 95 keys, which splits ranges into parts of ten.
 async fn filled() -> Fake {
     let fake = Fake::start().await;
     let mut state = fake.state.lock().unwrap();
@@ -32,7 +25,7 @@ fn left(fake: &Fake) -> (usize, u64) {
 }
 
 #[tokio::test]
-async fn a_range_goes_in_parts_unless_it_is_to_go_at_once() {
+async fn a_range_is_deleted_in_parts_unless_atomic() {
     for (line, expected) in [
         (&["--all"][..], (0, 10)),
         (&["--prefix", "k1"], (85, 1)),
@@ -47,7 +40,7 @@ async fn a_range_goes_in_parts_unless_it_is_to_go_at_once() {
 }
 
 #[tokio::test]
-async fn what_ends_before_the_end_says_how_far_it_is_and_the_same_command_deletes_the_rest() {
+async fn a_failed_delete_reports_its_progress_and_the_same_command_deletes_the_rest() {
     let fake = filled().await;
     fake.state.lock().unwrap().refuse_after = Some(3);
     let failure = del(&fake, &["--all"]).await.unwrap_err();
@@ -60,15 +53,19 @@ async fn what_ends_before_the_end_says_how_far_it_is_and_the_same_command_delete
 }
 
 #[tokio::test]
-async fn a_lost_answer_does_not_end_it() {
+async fn a_delete_survives_a_lost_response() {
     let fake = filled().await;
-    fake.state.lock().unwrap().ends.extend([None, Some(End::UnknownButDone), Some(End::UnknownAndNotDone)]);
+    fake.state.lock().unwrap().faults.extend([
+        None,
+        Some(InjectedFault::UnknownButDone),
+        Some(InjectedFault::UnknownAndNotDone),
+    ]);
     assert_eq!(del(&fake, &["--all"]).await, Ok(Exit::Done));
     assert_eq!(left(&fake).0, 0);
 }
 
 #[tokio::test]
-async fn nothing_deleted_and_refused_is_not_committed() {
+async fn a_rejected_first_part_is_not_committed() {
     let fake = filled().await;
     fake.state.lock().unwrap().refuse_after = Some(0);
     let failure = del(&fake, &["--all"]).await.unwrap_err();
@@ -78,7 +75,7 @@ async fn nothing_deleted_and_refused_is_not_committed() {
 #[tokio::test]
 async fn a_delete_outside_a_session_is_never_sent_twice() {
     let fake = filled().await;
-    fake.state.lock().unwrap().ends.push_back(Some(End::UnknownButDone));
+    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::UnknownButDone));
     let failure = del(&fake, &["--prefix", "k1"]).await.unwrap_err();
     assert_eq!((failure.exit, left(&fake)), (Exit::Unknown, (85, 1)));
 }
@@ -95,7 +92,7 @@ async fn a_node_that_cannot_split_deletes_the_range_at_once() {
 async fn a_delete_whose_session_has_expired_continues_in_another() {
     let fake = filled().await;
     let client = Client::connect([&fake.address], Options::default()).await.unwrap();
-    let mut delete = client.delete_range("t", calamus_client::range::all());
+    let mut delete = client.tree("t").delete_range(..);
     delete.next_part().await.unwrap();
     fake.state.lock().unwrap().expired = 1;
     delete.next_part().await.unwrap_err();

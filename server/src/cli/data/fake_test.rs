@@ -1,4 +1,4 @@
-//! A node over a plain map, in this process, for the tests of the data commands. It can be told how its next transactions end.
+//! An in-process fake node backed by a map. Tests can inject failures into its next transactions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -18,13 +18,13 @@ use tokio::sync::Notify;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-/// How a transaction ends.
+/// An injected failure of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum End {
+pub enum InjectedFault {
     Refused {
         retryable: bool,
     },
-    /// Committed, and the answer says that the outcome is unknown.
+    /// The transaction commits, but the response reports an unknown outcome.
     UnknownButDone,
     UnknownAndNotDone,
 }
@@ -32,24 +32,24 @@ pub enum End {
 type Map = BTreeMap<(String, Bytes), (Bytes, u64)>;
 
 #[derive(Default)]
-pub struct State {
+pub struct FakeState {
     pub map: Map,
     pub txns: u64,
-    pub ends: VecDeque<Option<End>>,
-    /// Transactions from this number of calls on are refused for good.
+    pub faults: VecDeque<Option<InjectedFault>>,
+    /// After this many calls, all transactions are rejected permanently.
     pub refuse_after: Option<u64>,
     pub sessions: u64,
-    /// How many keys a part of a range has.
+    /// The number of keys per part of a split range.
     pub range_part: usize,
-    /// Answers of the transactions of sessions: these are kept, and no floor is.
+    /// The stored responses of session transactions, which are never dropped.
     pub answers: BTreeMap<(u64, u64), TxnResponse>,
-    /// Sessions up to this one are gone.
+    /// Sessions up to this id have expired.
     pub expired: u64,
-    /// Transactions of more bytes than this take a while.
+    /// Transactions larger than this many bytes are delayed.
     pub slow_above: Option<usize>,
 }
 
-impl State {
+impl FakeState {
     fn keys_in(&self, name: &str, range: &Range) -> Vec<(String, Bytes)> {
         let inside = |(tree, key): &&(String, Bytes)| {
             let below_end = range.end.is_empty() || key < &range.end;
@@ -61,8 +61,8 @@ impl State {
 
 #[derive(Clone, Default)]
 pub struct Fake {
-    pub state: Arc<Mutex<State>>,
-    /// Told of each transaction that is answered.
+    pub state: Arc<Mutex<FakeState>>,
+    /// Notified after each executed transaction.
     pub answered: Arc<Notify>,
     pub address: String,
 }
@@ -81,14 +81,14 @@ impl Fake {
         fake
     }
 
-    fn apply(state: &mut State, txn: TxnRequest) -> TxnResponse {
+    fn apply(state: &mut FakeState, txn: TxnRequest) -> TxnResponse {
         let txn_id = state.txns;
         let holds = |guard: &Guard| {
             let found = state.map.get(&(guard.tree.clone(), guard.key.clone()));
             match guard.condition.as_ref().unwrap() {
                 guard::Condition::Exists(exists) => found.is_some() == *exists,
                 guard::Condition::ValueEquals(value) => found.is_some_and(|(found, _)| found == value),
-                guard::Condition::Version(_) => panic!("the scripted node compares no versions: ask a real one"),
+                guard::Condition::Version(_) => panic!("the fake node does not compare versions"),
             }
         };
         let guards_held = txn.guards.iter().all(holds);
@@ -117,7 +117,7 @@ impl Fake {
                     keys.iter().for_each(|key| drop(state.map.remove(key)));
                     ResultKind::DeleteRange(DeleteRangeResult { deleted: keys.len() as u64 })
                 }
-                other => panic!("the scripted node only puts, deletes and gets, not {other:?}: ask a real one"),
+                other => panic!("the fake node does not support {other:?}"),
             };
             OperationResult { kind: Some(kind) }
         };
@@ -129,7 +129,7 @@ impl Fake {
 
 fn status(unknown: bool, retryable: bool) -> Status {
     let outcome = if unknown { OutcomeClass::Unknown } else { OutcomeClass::NotCommitted }.into();
-    let (message, reason) = ("as the test says".to_owned(), "test".to_owned());
+    let (message, reason) = ("injected by the test".to_owned(), "test".to_owned());
     let detail = ErrorDetail { outcome, message, reason, leader: String::new(), retryable };
     let mut status = Status::new(Code::Unavailable, "test");
     status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
@@ -137,7 +137,7 @@ fn status(unknown: bool, retryable: bool) -> Status {
 }
 
 fn gone() -> Status {
-    let (reason, message) = ("no_such_session".to_owned(), "as the test says".to_owned());
+    let (reason, message) = ("no_such_session".to_owned(), "injected by the test".to_owned());
     let outcome = OutcomeClass::Unknown.into();
     let detail = ErrorDetail { outcome, message, reason, leader: String::new(), retryable: false };
     let mut status = Status::new(Code::NotFound, "test");
@@ -159,8 +159,8 @@ impl Kv for Fake {
         if state.refuse_after.is_some_and(|after| state.txns > after) {
             return Err(status(false, false));
         }
-        let end = state.ends.pop_front().flatten();
-        if matches!(end, None | Some(End::UnknownButDone)) {
+        let end = state.faults.pop_front().flatten();
+        if matches!(end, None | Some(InjectedFault::UnknownButDone)) {
             let request = request.into_inner();
             let named = request.session.map(|session| (session.id, session.sequence));
             if named.is_some_and(|(id, _)| id <= state.expired) {
@@ -173,7 +173,7 @@ impl Kv for Fake {
             return if end.is_none() { Ok(Response::new(response)) } else { Err(status(true, false)) };
         }
         match end {
-            Some(End::Refused { retryable }) => Err(status(false, retryable)),
+            Some(InjectedFault::Refused { retryable }) => Err(status(false, retryable)),
             _ => Err(status(true, false)),
         }
     }

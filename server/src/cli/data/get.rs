@@ -2,9 +2,8 @@
 
 use std::io::IsTerminal;
 
-use calamus_client::Client;
 use clap::Args;
-use serde_json::{Map, json};
+use serde_json::json;
 
 use super::args::ReadArgs;
 use super::{DataArgs, bytes};
@@ -29,31 +28,21 @@ pub struct GetArgs {
 
 pub(super) async fn run(args: GetArgs) -> Result<Exit, Failure> {
     let key = bytes::parse(&args.key, args.hex, "key")?;
-    get(&args.data.connect().await?, &args, key).await
-}
-
-pub(super) async fn get(client: &Client, args: &GetArgs, key: Vec<u8>) -> Result<Exit, Failure> {
-    args.read.explain_wait(client);
-    let got = client.get_with(&args.tree, key.clone(), args.read.read_as()).await;
-    let got = got.map_err(|error| args.data.read_failed("get", &error))?;
-    let found = got.entry.is_some();
-    let exit = if found { Exit::Done } else { Exit::No };
+    let tree = args.read.tree(&args.data.connect().await?, &args.tree);
+    let (entry, info) = tree.get_with_info(&key).await.map_err(|error| args.data.read_failed("get", &error))?;
+    let exit = if entry.is_some() { Exit::Done } else { Exit::No };
     if args.data.json() {
-        let mut object = Map::new();
-        object.insert("tree".to_owned(), args.tree.as_str().into());
-        bytes::set_json(&mut object, "key", &key, args.hex);
-        object.insert("found".to_owned(), found.into());
-        if let Some(entry) = &got.entry {
-            bytes::set_json(&mut object, "value", &entry.value, args.hex);
-            object.insert("version".to_owned(), entry.version.into());
-        }
-        let point = got.read_point.unwrap_or_default();
-        let point = json!({ "txn_id": point.txn_id, "timeline": point.timeline, "age_micros": point.age_micros,
-            "node": point.node });
-        object.insert("read_point".to_owned(), point);
-        return print(format!("{}\n", serde_json::Value::Object(object)).as_bytes(), exit);
+        let object = entry.as_ref().map_or(json!({}), |entry| bytes::entry_json(entry, false, args.hex));
+        let mut object = bytes::with_bytes(object, "key", &key, args.hex);
+        object["tree"] = args.tree.into();
+        object["found"] = entry.is_some().into();
+        object["read_point"] = json!({
+            "txn_id": info.position.txn_id, "timeline": info.position.timeline, "age_micros": info.age.as_micros() as u64,
+            "node": info.node,
+        });
+        return print(format!("{object}\n"), exit);
     }
-    let Some(entry) = &got.entry else {
+    let Some(entry) = entry else {
         eprintln!("calamus: tree `{}` has no key `{}`", args.tree, bytes::escape(args.key.as_bytes()));
         return Ok(exit);
     };

@@ -1,16 +1,16 @@
 //! The commands that read and write data, through the client crate.
 //!
-//! Contract: keys and values are bytes. On the command line they are text, or hex digits with `--hex`. `get` prints a value's
-//! bytes as they are; in lines (`scan`) what is not printable is escaped; in JSON a byte string is `"key_hex": "..."`, and beside it
-//! `"key": "text"`, or null if it is not UTF-8 (without `--hex`). Input takes either.
+//! Keys and values are bytes. On the command line they are text, or hex digits with `--hex`. `get` prints a value
+//! unchanged, and `scan` escapes unprintable bytes. In JSON output a byte string has two fields: `"key_hex"`, and
+//! (without `--hex`) `"key"`, which is null unless the bytes are UTF-8. JSON input accepts either field.
 
+mod args;
 pub(super) mod bytes;
 mod del;
 mod get;
 mod input;
 mod load;
 mod put;
-mod args;
 mod scan;
 mod session;
 mod trees;
@@ -26,16 +26,19 @@ mod fake_test;
 #[cfg(test)]
 mod session_test;
 
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::common::write;
 use super::{ClientArgs, Exit, Failure, block_on};
 
-/// One variant a command; each command's options and code are in the file of its name.
+/// The data commands. Each has a module of the same name.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
     /// Print the value of one key, byte for byte.
@@ -53,8 +56,8 @@ pub enum DataCommand {
     Txn(txn::TxnArgs),
     /// Load JSON documents from a file or stdin.
     Load(load::LoadArgs),
-    /// End a session that --session has begun.
-    Session(session::close::SessionCommandArgs),
+    /// Close a session that --session opened.
+    Session(session::SessionCommandArgs),
 }
 
 /// The options of every data command.
@@ -62,15 +65,15 @@ pub enum DataCommand {
 pub struct DataArgs {
     #[command(flatten)]
     client: ClientArgs,
-    /// How long the command may take, in seconds, with all its attempts.
+    /// Time limit of the command, including retries.
     #[arg(long, default_value_t = 15.0, value_parser = seconds, value_name = "SECONDS")]
     timeout: f64,
-    /// Keep the last known addresses of the cluster in this file, and find the cluster by it.
+    /// Save the cluster's addresses in this file, and use them to find the cluster later.
     #[arg(long, env = "CALAMUS_TOPOLOGY", value_name = "FILE")]
-    topology: Option<std::path::PathBuf>,
+    topology: Option<PathBuf>,
 }
 
-/// A length of time that makes sense to wait.
+/// Parses a timeout in seconds.
 pub(super) fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if seconds > 0.0 && seconds <= 1e6 => Ok(seconds),
@@ -83,25 +86,21 @@ impl DataArgs {
         self.client.json
     }
 
-    fn timeout(&self) -> Duration {
-        Duration::from_secs_f64(self.timeout)
-    }
-
-    /// Finds the cluster. Reads go to the addresses named, in that order: who names one node wants its answer.
+    /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that node.
     async fn connect(&self) -> Result<Client, Failure> {
-        let (deadline, topology_file) = (self.timeout(), self.topology.clone());
+        let (deadline, topology_file) = (Duration::from_secs_f64(self.timeout), self.topology.clone());
         let options = Options { deadline, topology_file, read_from: ReadFrom::Endpoints, ..Options::default() };
         self.client.connect(options).await
     }
 
-    /// A read that failed.
+    /// Converts a read error. With `--json`, also prints it.
     fn read_failed(&self, what: &str, error: &ReadError) -> Failure {
         self.client.tell(&json!({ "error": error.0.reason, "message": error.0.message }));
         let failure = Failure::new(format!("{what} failed"), error, next_step(&error.0.reason));
         if error.0.reason == "no_such_tree" { failure.with_exit(Exit::No) } else { failure }
     }
 
-    /// A transaction that is not known to be committed.
+    /// Converts a transaction error. With `--json`, also prints it.
     fn txn_failed(&self, what: &str, error: &TxnError) -> Failure {
         let unknown = error.outcome() == Outcome::Unknown;
         let word = if unknown { "unknown" } else { "not_committed" };
@@ -119,15 +118,29 @@ impl DataArgs {
 
 fn next_step(reason: &str) -> &'static str {
     match reason {
-        "no_such_tree" => "`calamus trees` lists those that are there; `calamus put` makes a tree with its first value",
+        "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
         "unreachable" | "connection_lost" | "timeout" | "no_leader" => {
-            "look at `calamus cluster status`; more nodes to ask are named with --endpoints A,B,C"
+            "check `calamus cluster status`, or name more nodes with --endpoints A,B,C"
         }
         _ => "",
     }
 }
 
-/// Tells of a transaction: it is committed, whether that can be told on stdout or not.
+/// The JSON fields that all committed writes share.
+fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Value {
+    json!({ "outcome": "committed", "txn_id": txn_id, "attempts": attempts, "unknown_attempts": unknown_attempts })
+}
+
+/// Replaces a JSON file atomically: writes `PATH.new`, syncs it, and renames it. Does not sync the directory.
+fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let mut file = File::create(&temporary)?;
+    file.write_all(&serde_json::to_vec_pretty(content)?)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)
+}
+
+/// Prints the result of a committed transaction. If stdout fails, the error still reports the commit.
 fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
     write(text.as_bytes()).map(|()| exit).map_err(|error| {
         let what = match txn_id {
@@ -138,21 +151,23 @@ fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
     })
 }
 
-/// Runs one of them.
+/// Runs a data command.
 ///
 /// # Errors
-/// With the exit code to end with.
+/// If the command fails. The failure carries the exit code.
 pub fn run(command: DataCommand) -> Result<Exit, Failure> {
-    block_on(async {
-        match command {
-            DataCommand::Get(args) => get::run(args).await,
-            DataCommand::Put(args) => put::run(args).await,
-            DataCommand::Del(args) => del::run(args).await,
-            DataCommand::Scan(args) => scan::run(args).await,
-            DataCommand::Trees(args) => trees::run(args).await,
-            DataCommand::Txn(args) => txn::run(args).await,
-            DataCommand::Load(args) => load::run(args).await,
-            DataCommand::Session(args) => session::close::run(args).await,
-        }
-    })
+    block_on(execute(command))
+}
+
+async fn execute(command: DataCommand) -> Result<Exit, Failure> {
+    match command {
+        DataCommand::Get(args) => get::run(args).await,
+        DataCommand::Put(args) => put::run(args).await,
+        DataCommand::Del(args) => del::run(args).await,
+        DataCommand::Scan(args) => scan::run(args).await,
+        DataCommand::Trees(args) => trees::run(args).await,
+        DataCommand::Txn(args) => txn::run(args).await,
+        DataCommand::Load(args) => load::run(args).await,
+        DataCommand::Session(args) => session::close(args).await,
+    }
 }

@@ -1,108 +1,104 @@
-//! `--session FILE`: a transaction that runs at most once, however often the command is run again.
+//! `--session FILE`, which makes a repeated command run its transaction at most once, and `calamus session close FILE`.
 //!
 //! ```text
 //! {"format": 1, "session": {...}, "answer": {"text": "committed as txn 7\n", "txn_id": 7, "exit": 0}}
 //! ```
 //!
-//! `session` is a `calamus_client::SessionState`. The file is replaced as a whole, and is on disk before what follows it:
+//! `session` is a `calamus_client::SessionState`. A command replaces the file three times, each time atomically and
+//! durably:
 //!
-//! 1. the transaction stands in it, as unanswered, before it is sent;
-//! 2. its answer stands in it before it is printed;
-//! 3. neither does after it was printed.
+//! 1. before sending the transaction, to record it as unanswered;
+//! 2. before printing the answer, to record the answer;
+//! 3. after printing, to remove both.
 //!
-//! So a command that is run again after it was killed, in whatever step, sends the same transaction under the same sequence,
-//! or prints the answer that the first one got. Only after 3 is the same command a new transaction.
+//! If the command is killed and run again, it resends the transaction with the same sequence, or prints the recorded
+//! answer. Only after step 3 does the same command start a new transaction.
 
-pub(super) mod close;
-
+use std::fmt::Display;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use calamus_client::{Client, Committed, Pending, Session, SessionState, Txn, TxnError};
-use clap::Args;
+use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use super::{DataArgs, print_done};
+use super::{DataArgs, print_done, replace_file};
+use crate::cli::common::write;
 use crate::cli::{Exit, Failure};
 
-/// The version of the file's form.
+/// The version of the file format.
 const FORMAT: u32 = 1;
-/// As long as there may be: nobody knows when the command is run again.
+/// The maximum, because the command may be repeated at any later time.
 const TTL: Duration = Duration::from_secs(30 * 86_400);
-/// What a session is that expired.
+/// The failure reason for an expired session.
 const GONE: &str = "no_such_session";
 
-/// The option of the commands that change something.
+/// The session option of the commands that write.
 #[derive(Clone, Debug, Default, Args)]
 pub struct SessionArgs {
-    /// Run at most once: this file remembers the transaction until its answer is printed. The same command with the same
-    /// file goes on, after whatever has crashed, and prints the first answer.
+    /// Run at most once. This file records the transaction until its result is printed. After any crash, repeat the
+    /// command with the same file to complete it and print the original result.
     #[arg(long, value_name = "FILE")]
     session: Option<PathBuf>,
 }
 
 impl SessionArgs {
-    /// Whether a file was named.
     pub(super) fn is_given(&self) -> bool {
         self.session.is_some()
     }
 }
 
-/// The file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Content {
+struct SessionContent {
     format: u32,
     session: SessionState,
-    answer: Option<Answer>,
+    answer: Option<SavedAnswer>,
 }
 
-/// What is printed, and was perhaps not.
+/// Output that may not have been printed yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Answer {
+struct SavedAnswer {
     text: String,
     txn_id: u64,
     exit: u8,
 }
 
-/// Runs a transaction, in a session if one is named, and prints what `tell` makes of its answer.
+/// Connects, runs a transaction (in a session, with `--session`), and prints the line that `report` derives from its
+/// result.
 pub(super) async fn run(
     data: &DataArgs,
     session: &SessionArgs,
-    client: &Client,
-    (what, txn): (&str, Txn),
-    tell: impl Fn(&Committed) -> (String, Exit),
+    what: &str,
+    txn: Txn,
+    report: impl Fn(&Committed) -> (String, Exit),
 ) -> Result<Exit, Failure> {
+    let client = data.connect().await?;
     let Some(path) = &session.session else {
         let done = client.txn(txn).await.map_err(|error| data.txn_failed(what, &error))?;
-        let (text, exit) = tell(&done);
-        return print_done(&text, done.txn_id, exit);
+        let (line, exit) = report(&done);
+        return print_done(&(line + "\n"), done.txn_id, exit);
     };
-    let _lock = lock(path)?;
     let file = SessionFile { path, data, what };
-    let (session, pending, answer) = match file.load()? {
-        None => {
-            let (session, pending) = file.begin(client, None, &txn).await?;
-            (session, pending, None)
+    let _lock = file.lock()?;
+    let (saved, answer) = file.load(&client)?.unzip();
+    let unanswered = saved.as_ref().and_then(|session| session.unanswered().into_iter().next());
+    let ((session, pending), answer) = match (saved, unanswered) {
+        (Some(session), Some(pending)) if pending.request().as_ref() == Some(txn.request()) => {
+            ((session, pending), answer.flatten())
         }
-        Some(content) => {
-            let session = client.resume(&content.session).map_err(|error| file.unusable(&error.to_string()))?;
-            match session.unanswered().into_iter().next() {
-                None => {
-                    let (session, pending) = file.begin(client, Some(session), &txn).await?;
-                    (session, pending, None)
-                }
-                Some(pending) if pending.request().as_ref() == Some(txn.request()) => {
-                    (session, pending, content.answer)
-                }
-                Some(_) => return Err(file.of_another_command()),
-            }
+        (_, Some(_)) => {
+            let why = "its outcome is unknown, and its result would be lost";
+            let next = "run that command again with this file, or use another file for this command";
+            return Err(Failure::new(format!("{} holds a transaction of another command", path.display()), why, next));
         }
+        (saved, None) => (file.begin(&client, saved, txn).await?, None),
     };
     let answer = match answer {
         Some(answer) => answer,
-        None => file.answer(&session, &pending, tell).await?,
+        None => file.answer(&session, &pending, report).await?,
     };
     let exit = if answer.exit == Exit::Done as u8 { Exit::Done } else { Exit::No };
     let printed = print_done(&answer.text, answer.txn_id, exit)?;
@@ -118,61 +114,65 @@ struct SessionFile<'a> {
 }
 
 impl SessionFile<'_> {
-    fn load(&self) -> Result<Option<Content>, Failure> {
+    /// Locks `FILE.lock`. Two commands that shared a file would send each other's transactions.
+    fn lock(&self) -> Result<File, Failure> {
+        let file = File::create(self.path.with_added_extension("lock"));
+        let file = file.map_err(|error| self.unusable(error).with_next("check the path"))?;
+        file.try_lock().map(|()| file).map_err(|error| match error {
+            TryLockError::WouldBlock => {
+                self.unusable("another command uses it now").with_next("wait, or use another file")
+            }
+            TryLockError::Error(error) => self.unusable(error).with_next("use a file system that supports locks"),
+        })
+    }
+
+    /// Resumes the saved session, or returns `None` if the file does not exist.
+    fn load(&self, client: &Client) -> Result<Option<(Session, Option<SavedAnswer>)>, Failure> {
         let bytes = match fs::read(self.path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(self.unusable(&error.to_string())),
+            Err(error) => return Err(self.unusable(error)),
         };
-        let content: Content = serde_json::from_slice(&bytes).map_err(|error| self.unusable(&error.to_string()))?;
+        let content: SessionContent = serde_json::from_slice(&bytes).map_err(|error| self.unusable(error))?;
         if content.format != FORMAT {
-            let format = content.format;
-            return Err(self.unusable(&format!("it is of format {format}, this program knows {FORMAT}")));
+            return Err(self.unusable(format!("it has format {}, but this program supports {FORMAT}", content.format)));
         }
-        Ok(Some(content))
+        Ok(Some((client.resume(&content.session).map_err(|error| self.unusable(error))?, content.answer)))
     }
 
-    /// Replaces the file: written beside, synced, renamed, and its directory synced.
-    fn save(&self, session: &Session, answer: Option<Answer>) -> Result<(), Failure> {
-        let content = Content { format: FORMAT, session: session.state(), answer };
-        let write = || -> io::Result<()> {
-            let beside = beside(self.path, ".new");
-            let mut file = File::create(&beside)?;
-            file.write_all(&serde_json::to_vec_pretty(&content)?)?;
-            file.sync_all()?;
-            fs::rename(&beside, self.path)?;
-            let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-            File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
-        };
-        write().map_err(|error| {
-            let next = "free space or choose another place; what was printed so far is true";
+    /// Replaces the file durably.
+    fn save(&self, session: &Session, answer: Option<SavedAnswer>) -> Result<(), Failure> {
+        let content = SessionContent { format: FORMAT, session: session.state(), answer };
+        let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        replace_file(self.path, &content).and_then(|()| File::open(directory)?.sync_all()).map_err(|error| {
+            let next = "free disk space or use another path; the output so far is valid";
             Failure::new(format!("cannot write the session file {}", self.path.display()), error, next)
         })
     }
 
-    /// Takes a sequence for a new transaction, in this session or a new one, and notes it.
-    async fn begin(&self, client: &Client, session: Option<Session>, txn: &Txn) -> Result<(Session, Pending), Failure> {
-        let failed = |error: &TxnError| self.data.txn_failed(self.what, error);
+    /// Assigns a sequence to a new transaction and records it. Opens a new session unless `session` is still alive.
+    async fn begin(&self, client: &Client, session: Option<Session>, txn: Txn) -> Result<(Session, Pending), Failure> {
+        let failed = |error| self.data.txn_failed(self.what, &error);
         let session = match session {
-            Some(session) if is_there(&session).await => session,
-            _ => client.session_with(TTL).await.map_err(|error| failed(&error))?,
+            Some(session) if is_alive(&session).await => session,
+            _ => client.session_with(TTL).await.map_err(failed)?,
         };
-        let pending = session.begin(txn.clone()).await.map_err(|error| failed(&error))?;
+        let pending = session.begin(txn).await.map_err(failed)?;
         self.save(&session, None)?;
         Ok((session, pending))
     }
 
-    /// Sends it until it has an answer, and notes that.
+    /// Runs the transaction and records its answer.
     async fn answer(
         &self,
         session: &Session,
         pending: &Pending,
-        tell: impl Fn(&Committed) -> (String, Exit),
-    ) -> Result<Answer, Failure> {
+        report: impl Fn(&Committed) -> (String, Exit),
+    ) -> Result<SavedAnswer, Failure> {
         match pending.run().await {
             Ok(done) => {
-                let (text, exit) = tell(&done);
-                let answer = Answer { text, txn_id: done.txn_id, exit: exit as u8 };
+                let (line, exit) = report(&done);
+                let answer = SavedAnswer { text: line + "\n", txn_id: done.txn_id, exit: exit as u8 };
                 self.save(session, Some(answer.clone()))?;
                 Ok(answer)
             }
@@ -184,7 +184,7 @@ impl SessionFile<'_> {
             Err(error) => {
                 let next = if error.failure().reason == GONE {
                     format!(
-                        "what became of it cannot be told any more: read to find out, and remove {}",
+                        "the session has expired: read the data to learn the outcome, and remove {}",
                         self.path.display()
                     )
                 } else {
@@ -195,45 +195,75 @@ impl SessionFile<'_> {
         }
     }
 
-    fn unusable(&self, why: &str) -> Failure {
-        let next = "name another file, or remove it if you do not need to know what became of its transaction";
+    fn unusable(&self, why: impl Display) -> Failure {
+        let next = "use another file, or remove this one if you do not need the outcome of its transaction";
         Failure::new(format!("the session file {} cannot be used", self.path.display()), why, next)
-    }
-
-    fn of_another_command(&self) -> Failure {
-        let why = "whether it ran is not known, and its answer would be lost";
-        let next = "run that command again with this file; or name another file for this one";
-        Failure::new(format!("{} holds a transaction of another command", self.path.display()), why, next)
     }
 }
 
-/// Whether the session has not expired: only then is it used for something new.
-async fn is_there(session: &Session) -> bool {
+/// Returns `false` if the session has expired.
+async fn is_alive(session: &Session) -> bool {
     let used = session.keep_alive().await;
     for pending in session.unanswered() {
-        // What says that it is in use changes nothing, whatever became of it.
+        // A keep-alive changes no data, so its outcome does not matter.
         session.answered(pending.sequence());
     }
     !used.is_err_and(|error| error.failure().reason == GONE)
 }
 
-fn beside(path: &Path, ending: &str) -> PathBuf {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(ending);
-    path.with_file_name(name)
+/// The subcommands of `session`.
+#[derive(Clone, Debug, Args)]
+pub struct SessionCommandArgs {
+    #[command(subcommand)]
+    command: SessionCommand,
 }
 
-/// Two commands with one file would send each other's transactions.
-fn lock(path: &Path) -> Result<File, Failure> {
-    let failed = |why: &dyn std::fmt::Display, next: &str| {
-        Failure::new(format!("the session file {} cannot be used", path.display()), why, next)
-    };
-    let file = File::create(beside(path, ".lock")).map_err(|error| failed(&error, "check the path"))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(failed(&"another command uses it now", "wait for its end, or name another file"))
-        }
-        Err(TryLockError::Error(error)) => Err(failed(&error, "choose a place where files can be locked")),
+#[derive(Clone, Debug, Subcommand)]
+enum SessionCommand {
+    /// Close the session of a --session file, drop its stored results, and remove the file.
+    Close(CloseArgs),
+}
+
+/// Options of `session close`.
+#[derive(Clone, Debug, Args)]
+pub struct CloseArgs {
+    /// The file.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Close it even if it has an unanswered transaction, whose outcome can then no longer be queried.
+    #[arg(long)]
+    abandon: bool,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+/// Closes the session, then removes the file. After a crash in between, closing again is not an error.
+pub(super) async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
+    let SessionCommand::Close(CloseArgs { file: path, abandon, data }) = args.command;
+    let failed = |why, next| Failure::new(format!("the session of {} is not closed", path.display()), why, next);
+    if !path.exists() {
+        return Err(failed("there is no such file", "name the file that was passed to --session"));
     }
+    let file = SessionFile { path: &path, data: &data, what: "session close" };
+    let _lock = file.lock()?;
+    let saved = file.load(&data.connect().await?)?;
+    let (session, _) = saved.ok_or_else(|| failed("the file is gone", "another command has closed it"))?;
+    if !abandon && !session.unanswered().is_empty() {
+        let next = "run that command again with this file, or discard its outcome with --abandon";
+        return Err(failed("it holds a transaction whose answer was not printed", next));
+    }
+    let id = session.id();
+    let closed = session.close().await.map_err(|error| data.txn_failed("session close", &error))?;
+    // The lock file stays: a process that has already opened it must lock the same file as later processes.
+    fs::remove_file(&path).map_err(|error| {
+        Failure::new(format!("session {id} is closed, and {} cannot be removed", path.display()), error, "remove it")
+    })?;
+    let text = match (data.json(), closed) {
+        (true, _) => format!("{}\n", json!({ "session_id": id, "closed": closed })),
+        (false, true) => format!("session {id} is closed\n"),
+        (false, false) => format!("session {id} was gone already\n"),
+    };
+    write(text.as_bytes()).map(|()| Exit::Done).map_err(|error| {
+        Failure::new(format!("session {id} is closed; but that cannot be written to stdout"), error, "")
+    })
 }

@@ -13,7 +13,7 @@ use crate::cli::{Exit, Failure, table};
 /// Options of `trees`.
 #[derive(Clone, Debug, Args)]
 pub struct TreesArgs {
-    /// Also the system's trees ($...).
+    /// Include the system trees ($...).
     #[arg(long)]
     system: bool,
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub(super) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
         return print(trees.iter().map(line).collect::<String>(), Exit::Done);
     }
     if trees.is_empty() {
-        eprintln!("calamus: there are no trees yet; `calamus put TREE KEY VALUE` makes one");
+        eprintln!("calamus: there are no trees yet; `calamus put TREE KEY VALUE` creates one");
         return Ok(Exit::Done);
     }
     let mut shown = table::new(&["tree", "entries", "size"]);
@@ -43,7 +43,7 @@ pub(super) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
         shown.add_row([super::bytes::escape(tree.name.as_bytes()), tree.entries.to_string(), size]);
     }
     for column in [1, 2] {
-        shown.column_mut(column).expect("it has three").set_cell_alignment(CellAlignment::Right);
+        shown.column_mut(column).expect("the table has three columns").set_cell_alignment(CellAlignment::Right);
     }
     print(format!("{shown}\n"), Exit::Done)
 }

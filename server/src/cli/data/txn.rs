@@ -3,10 +3,10 @@
 use std::io::{self, Cursor};
 use std::path::PathBuf;
 
-use calamus_client::{Client, Txn};
+use calamus_client::Txn;
 use clap::Args;
 
-use super::input::{BadText, Documents, Input, Place, Source, Text};
+use super::input::{Documents, Input, InputError, InputSource, Text, TextOffset};
 use super::put::read_all;
 use super::session::{self, SessionArgs};
 use super::txn_json::Description;
@@ -22,7 +22,7 @@ pub struct TxnArgs {
     /// Print bytes as hex digits.
     #[arg(long)]
     hex: bool,
-    /// Running it twice does no harm: send it again after an unknown outcome.
+    /// Retry after an unknown outcome. Use only if running the transaction twice is harmless.
     #[arg(long)]
     idempotent: bool,
     #[command(flatten)]
@@ -37,23 +37,30 @@ pub(super) async fn run(args: TxnArgs) -> Result<Exit, Failure> {
     let unreadable = |error: io::Error| Failure::new(format!("cannot read {name}"), error, "check the path");
     let text = read_all(&mut input.text(0).map_err(unreadable)?, &name)?;
     let txn = parse(&name, &text)?;
-    txn_command(&args.data.connect().await?, &args, txn).await
+    let txn = if args.idempotent { txn.idempotent() } else { txn };
+    session::run(&args.data, &args.session, "txn", txn, |done| {
+        let document = txn_json::answer(done, args.hex);
+        // Results are nested, so the default output is JSON too, but indented.
+        let text = if args.data.json() { document.to_string() } else { format!("{document:#}") };
+        (text, if done.guards_held { Exit::Done } else { Exit::No })
+    })
+    .await
 }
 
-/// The transaction that a text describes: one JSON object, however it is written.
+/// Parses a transaction from a text that holds exactly one JSON object.
 pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
-    const FORM: &str = "`calamus txn --help` shows the form";
+    const FORM: &str = "`calamus txn --help` shows the format";
     let malformed = |what: String, next: &str| {
         Failure::new(what, "it does not describe a transaction; nothing was sent", next).with_exit(Exit::Usage)
     };
     let at = |line: u64, what: &str, next: &str| malformed(format!("{name}, line {line}: {what}"), next);
-    let source = Source::new(name.to_owned(), "txn");
+    let source = InputSource::new(name.to_owned(), "txn");
     let mut documents =
-        Documents::new(Text::Whole(Box::new(Cursor::new(text.to_owned()))), source, Place::default(), text.len());
+        Documents::new(Text::Whole(Box::new(Cursor::new(text.to_owned()))), source, TextOffset::default(), text.len());
     let mut next = || {
         documents.next("").map_err(|bad| match bad {
-            BadText::Line { line, what, next } => at(line, &what, &next),
-            BadText::Io { line, error } => at(line, &error.to_string(), ""),
+            InputError::Line { line, what, next } => at(line, &what, &next),
+            InputError::Io { line, error } => at(line, &error.to_string(), ""),
         })
     };
     let Some(found) = next()? else { return Err(malformed(format!("{name} is empty"), FORM)) };
@@ -62,10 +69,10 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
         return Err(at(second.line, "a second transaction begins here", advice));
     }
     let description: Description = serde_json::from_slice(&quote_integers(&found.text)).map_err(|error| {
-        // Its own words have the line within the document.
+        // serde_json counts lines from the start of the document.
         let (line, text) = (found.line + error.line().max(1) as u64 - 1, error.to_string());
         let what = text.rsplit_once(" at line ").map_or(text.as_str(), |(what, _)| what);
-        // The text is well formed: these mean something else than they say.
+        // The syntax is already checked, so these serde_json messages would mislead.
         let what = match what {
             "expected value" => "an operation or version with several names, or none; each needs a { } of its own",
             _ if what.ends_with("expected i64") => {
@@ -74,16 +81,13 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
             _ => what,
         };
         let is_bare = what.starts_with("invalid type") && what.ends_with("expected a string");
-        at(
-            line,
-            what,
-            if is_bare { "keys and values are texts: write it in quotes, and quotes within it as \\\"" } else { FORM },
-        )
+        let add_quotes = "keys and values are strings: put it in quotes, and write inner quotes as \\\"";
+        at(line, what, if is_bare { add_quotes } else { FORM })
     })?;
     description.into_txn().map_err(|why| malformed(format!("{name}: {why}"), FORM))
 }
 
-/// Well-formed JSON with the integers in quotes that stand for keys and values, so that they keep every digit.
+/// Quotes the integers that serve as keys or values, so that they keep every digit. `json` must be well formed.
 fn quote_integers(mut json: &[u8]) -> Vec<u8> {
     let (mut quoted, mut name) = (Vec::with_capacity(json.len()), &b""[..]);
     while let Some(first) = json.first() {
@@ -102,15 +106,4 @@ fn quote_integers(mut json: &[u8]) -> Vec<u8> {
         json = rest;
     }
     quoted
-}
-
-pub(super) async fn txn_command(client: &Client, args: &TxnArgs, txn: Txn) -> Result<Exit, Failure> {
-    let txn = if args.idempotent { txn.idempotent() } else { txn };
-    session::run(&args.data, &args.session, client, ("txn", txn), |done| {
-        let document = txn_json::answer(done, args.hex);
-        // Answers nest; so people get JSON too, indented.
-        let text = if args.data.json() { document.to_string() } else { format!("{document:#}") };
-        (format!("{text}\n"), if done.guards_held { Exit::Done } else { Exit::No })
-    })
-    .await
 }

@@ -1,54 +1,53 @@
-//! Cuts a text into documents: objects one a line, over several lines, one after the other, or in an array.
+//! Splits a text into documents. It accepts JSON lines, multi-line or concatenated objects, and arrays of objects.
 
 use std::io::{self, Read};
 use std::ops::Range;
 
-use super::diagnosis::{self, Cause, Wanted};
-use super::json::{self, Stop};
-use super::{Source, Text, formats};
+use super::diagnosis::{self, Diagnosis, Expected};
+use super::json::{self, ScanError};
+use super::{InputSource, Text, formats};
 
-/// So much is read at once.
 const CHUNK_BYTES: usize = 256 << 10;
-/// So much of the beginning tells what a file is that holds no JSON.
+/// How much of the input is examined to recognise another format.
 const BEGINNING_BYTES: usize = 4096;
-const MARK: &[u8] = b"\xef\xbb\xbf";
-/// Ctrl+Z: DOS and `copy` of Windows end a text with it.
+const BOM: &[u8] = b"\xef\xbb\xbf";
+/// Ctrl+Z, with which DOS and the `copy` command of Windows end a text file.
 const END_OF_FILE: u8 = 0x1a;
 
-/// A document, as it is in the text.
+/// A document as it appears in the input.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::cli::data) struct Found {
-    /// The line on which it begins; the first is 1.
+pub struct RawDocument {
+    /// Its first line, counted from 1.
     pub line: u64,
     /// From `{` to `}`.
     pub text: Vec<u8>,
-    /// Where the value of the wanted field is in it.
+    /// The location of the key field's value in `text`.
     pub field: Option<Range<usize>>,
 }
 
-/// Where a text was left, so that another run may go on from there.
+/// A point in the text from which reading can resume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::cli::data) struct Place {
-    /// Bytes before it.
+pub struct TextOffset {
+    /// The number of preceding bytes.
     pub offset: u64,
-    /// Lines that end before it.
+    /// The number of preceding line breaks.
     pub lines: u64,
-    /// It is in an array, after an element.
+    /// Whether the point follows an element of an open array.
     pub in_array: bool,
 }
 
-/// Why there is no next document.
+/// Why reading stopped early.
 #[derive(Debug)]
-pub(in crate::cli::data) enum BadText {
-    /// What is on this line is no document.
+pub enum InputError {
+    /// This line is invalid.
     Line { line: u64, what: String, next: String },
-    /// It cannot be read, from this line on.
+    /// Reading failed at this line.
     Io { line: u64, error: io::Error },
 }
 
-/// What may come next.
+/// The tokens that may come next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ArrayState {
     /// A document or an array.
     Outside,
     /// The first element of an array, or its end.
@@ -59,90 +58,89 @@ enum State {
     AfterComma,
 }
 
-/// The documents of a text, in order. One is held at a time, never the text.
-pub(in crate::cli::data) struct Documents {
+/// A streaming reader of documents. It never holds the whole input in memory.
+pub struct Documents {
     input: Text,
-    source: Source,
-    /// The longest text that a document may have.
-    most_bytes: usize,
+    pub source: InputSource,
+    /// The size limit of a document.
+    max_bytes: usize,
     buffer: Vec<u8>,
-    /// The first byte of the buffer that is not passed.
+    /// The first unconsumed byte of `buffer`.
     at: usize,
     ended: bool,
-    place: Place,
+    place: TextOffset,
     after_return: bool,
-    state: State,
+    state: ArrayState,
     /// The line of the last document, comma or bracket.
     last_line: u64,
-    /// Whether there was anything but blanks.
+    /// Whether the input has had only whitespace so far.
     pub is_empty: bool,
-    /// Whether there was a document.
-    any: bool,
+    has_document: bool,
 }
 
 impl Documents {
-    /// `input` is the text from `place` on.
-    pub fn new(input: Text, source: Source, place: Place, most_bytes: usize) -> Documents {
-        let state = if place.in_array { State::AfterElement } else { State::Outside };
-        let (any, is_empty) = (place.offset > 0, place.offset == 0);
+    /// `input` must start at `place`.
+    pub fn new(input: Text, source: InputSource, place: TextOffset, max_bytes: usize) -> Documents {
         Documents {
             input,
             source,
-            most_bytes,
+            max_bytes,
             buffer: Vec::new(),
             at: 0,
             ended: false,
             place,
             after_return: false,
-            state,
+            state: if place.in_array { ArrayState::AfterElement } else { ArrayState::Outside },
             last_line: place.lines + 1,
-            is_empty,
-            any,
+            is_empty: place.offset == 0,
+            has_document: place.offset > 0,
         }
     }
 
-    /// Where the text is left: after the last document, and the end of its line if that follows.
-    pub fn place(&self) -> Place {
-        Place { in_array: self.state != State::Outside, ..self.place }
+    /// The point after the last document, and after its line break if one follows.
+    pub fn place(&self) -> TextOffset {
+        TextOffset { in_array: self.state != ArrayState::Outside, ..self.place }
     }
 
-    /// Whether the rest is still to be written, by whoever writes it, and nothing comes for now.
-    pub fn waits(&mut self) -> bool {
+    /// Whether the input is an idle pipe, and no further line is buffered.
+    pub fn is_idle(&mut self) -> bool {
         let rest = &self.buffer[self.at..];
-        rest.len() < 4096 && !rest.contains(&b'\n') && self.input.waits()
+        rest.len() < 4096 && !rest.contains(&b'\n') && self.input.is_idle()
     }
 
-    /// The next document; `None` at the end. `field` is the one to look for in it.
+    /// Returns the next document with `field` located in it, or `None` at the end.
     ///
     /// # Errors
-    /// If there is something else; then nothing more comes.
-    pub fn next(&mut self, field: &str) -> Result<Option<Found>, BadText> {
+    /// If the input is invalid or unreadable. The caller must then stop.
+    pub fn next(&mut self, field: &str) -> Result<Option<RawDocument>, InputError> {
         loop {
-            if self.at == self.buffer.len() && !self.more()? {
+            if self.at == self.buffer.len() && !self.read_more()? {
                 return self.end();
             }
             let byte = self.buffer[self.at];
             match (byte, self.state) {
-                // The separator of records, as `jq --seq` writes it, is blank too.
+                // The record separator of `jq --seq` counts as whitespace.
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x1e, _) => {
-                    self.pass(1);
+                    self.consume(1);
                     continue;
                 }
-                // Also within a text: files that begin with it were put together.
-                (0xef, _) if self.begins(MARK)? => {
-                    self.pass(MARK.len());
+                // Concatenated files may each start with a byte-order mark.
+                (0xef, _) if self.peek(BOM.len())? == BOM => {
+                    self.consume(BOM.len());
                     continue;
                 }
-                (0 | END_OF_FILE, State::Outside) => {
-                    self.padding()?;
+                (0 | END_OF_FILE, ArrayState::Outside) => {
+                    self.skip_padding()?;
                     continue;
                 }
-                (b'{', State::Outside | State::ArrayBegins | State::AfterComma) => {
+                (b'{', ArrayState::Outside | ArrayState::ArrayBegins | ArrayState::AfterComma) => {
                     return self.document(field).map(Some);
                 }
-                (b'[', State::Outside) if self.any || !self.is_other_kind()? => self.state = State::ArrayBegins,
-                (b']', State::ArrayBegins | State::AfterElement) => self.state = State::Outside,
-                (b',', State::AfterElement) => self.state = State::AfterComma,
+                (b'[', ArrayState::Outside) if self.has_document || !self.is_other_format()? => {
+                    self.state = ArrayState::ArrayBegins
+                }
+                (b']', ArrayState::ArrayBegins | ArrayState::AfterElement) => self.state = ArrayState::Outside,
+                (b',', ArrayState::AfterElement) => self.state = ArrayState::AfterComma,
                 _ => {
                     self.is_empty = false;
                     return Err(self.unexpected()?);
@@ -150,22 +148,21 @@ impl Documents {
             }
             self.is_empty = false;
             self.last_line = self.place.lines + 1;
-            self.pass(1);
+            self.consume(1);
         }
     }
 
-    fn document(&mut self, field: &str) -> Result<Found, BadText> {
+    fn document(&mut self, field: &str) -> Result<RawDocument, InputError> {
         self.is_empty = false;
         let object = loop {
             let text = &self.buffer[self.at..];
-            let (stop, whole) = match json::object(text, field, self.ended) {
+            match json::object(text, field, self.ended) {
                 Ok(object) => break object,
-                Err(stop) => (stop, text.len() > self.most_bytes || self.ended),
-            };
-            match stop {
-                Stop::Bad { at, cause } => return Err(self.bad(at, cause)),
-                Stop::Short if whole => return Err(self.endless()),
-                Stop::Short => drop(self.more()?),
+                Err(ScanError::Bad { at, cause }) => return Err(self.bad(at, cause)),
+                Err(ScanError::Incomplete) if text.len() > self.max_bytes || self.ended => {
+                    return Err(self.unterminated());
+                }
+                Err(ScanError::Incomplete) => drop(self.read_more()?),
             }
         };
         let text = self.buffer[self.at..self.at + object.end].to_vec();
@@ -173,24 +170,23 @@ impl Documents {
             return Err(self.not_utf8(error.valid_up_to()));
         }
         let line = self.place.lines + 1;
-        if text.len() > self.most_bytes {
-            return Err(self.endless());
+        if text.len() > self.max_bytes {
+            return Err(self.unterminated());
         }
-        self.pass(object.end);
+        self.consume(object.end);
         self.last_line = self.place.lines + 1;
-        self.any = true;
-        self.state = if self.state == State::Outside { State::Outside } else { State::AfterElement };
-        // The end of its line belongs to it, if it is at hand.
+        self.has_document = true;
+        self.state = if self.state == ArrayState::Outside { ArrayState::Outside } else { ArrayState::AfterElement };
+        // Consume the line break too, if it is already buffered.
         let rest = &self.buffer[self.at..];
         let blanks = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
         if rest.get(blanks) == Some(&b'\n') {
-            self.pass(blanks + 1);
+            self.consume(blanks + 1);
         }
-        Ok(Found { line, text, field: object.field })
+        Ok(RawDocument { line, text, field: object.field })
     }
 
-    /// Goes over bytes of the buffer.
-    fn pass(&mut self, bytes: usize) {
+    fn consume(&mut self, bytes: usize) {
         let passed = &self.buffer[self.at..self.at + bytes];
         self.place.lines += line_ends(passed, self.after_return);
         self.after_return = passed.last().map_or(self.after_return, |last| *last == b'\r');
@@ -198,9 +194,9 @@ impl Documents {
         self.at += bytes;
     }
 
-    /// Reads on; whether something came. A long document that comes in parts is looked at again only when twice as much of it
-    /// is there, so that the work stays in proportion to its length. A short one is at once: a pipe may fall silent after it.
-    fn more(&mut self) -> Result<bool, BadText> {
+    /// Reads more input, and returns whether there was any. For a long document it doubles the buffer, which keeps the
+    /// total cost of reparsing linear. For a short one it returns after one read, because a pipe may then go idle.
+    fn read_more(&mut self) -> Result<bool, InputError> {
         self.buffer.drain(..self.at);
         self.at = 0;
         let before = self.buffer.len();
@@ -213,25 +209,21 @@ impl Documents {
             match read {
                 Ok(count) => self.ended = count == 0,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(BadText::Io { line: self.place.lines + 1, error }),
+                Err(error) => return Err(InputError::Io { line: self.place.lines + 1, error }),
             }
         }
         Ok(self.buffer.len() > before)
     }
 
-    /// Reads on until so much is there, or all.
-    fn look(&mut self, bytes: usize) -> Result<&[u8], BadText> {
-        while self.buffer.len() - self.at < bytes && self.more()? {}
+    /// Returns the next `bytes` bytes, or fewer at the end, without consuming them.
+    fn peek(&mut self, bytes: usize) -> Result<&[u8], InputError> {
+        while self.buffer.len() - self.at < bytes && self.read_more()? {}
         let end = self.buffer.len().min(self.at + bytes);
         Ok(&self.buffer[self.at..end])
     }
 
-    fn begins(&mut self, with: &[u8]) -> Result<bool, BadText> {
-        Ok(self.look(with.len())? == with)
-    }
-
-    /// NUL bytes up to the end: some programs and file systems fill the last block with them. Or the end as DOS marks it.
-    fn padding(&mut self) -> Result<(), BadText> {
+    /// Skips trailing Ctrl+Z and NUL bytes. Some programs and file systems pad the last block with NULs.
+    fn skip_padding(&mut self) -> Result<(), InputError> {
         loop {
             let rest = &self.buffer[self.at..];
             let count =
@@ -239,133 +231,121 @@ impl Documents {
             if count < rest.len() {
                 return Err(self.unexpected()?);
             }
-            self.pass(count);
-            if !self.more()? {
+            self.consume(count);
+            if !self.read_more()? {
                 return Ok(());
             }
         }
     }
 
-    fn end(&mut self) -> Result<Option<Found>, BadText> {
-        if self.state == State::Outside {
+    fn end(&mut self) -> Result<Option<RawDocument>, InputError> {
+        if self.state == ArrayState::Outside {
             return Ok(None);
         }
         let what = "the file ends within an array: its end was cut off, or a `]` is missing".to_owned();
-        let next = "write or copy the file again, or write the `]`".to_owned();
-        Err(BadText::Line { line: self.last_line, what, next })
+        let next = "write or copy the file again, or add the `]`".to_owned();
+        Err(InputError::Line { line: self.last_line, what, next })
     }
 
-    /// Whether the text is of a known other kind.
-    fn is_other_kind(&mut self) -> Result<bool, BadText> {
-        Ok(formats::text(self.look(BEGINNING_BYTES)?).is_some())
+    /// Whether the input has a recognised format other than JSON.
+    fn is_other_format(&mut self) -> Result<bool, InputError> {
+        Ok(formats::text(self.peek(BEGINNING_BYTES)?).is_some())
     }
 
-    /// What is here, where something else belongs.
-    fn unexpected(&mut self) -> Result<BadText, BadText> {
-        let (any, state) = (self.any, self.state);
-        let beginning = self.look(BEGINNING_BYTES)?.to_vec();
-        if !any && state == State::Outside {
-            let kind = formats::binary(&beginning).or_else(|| formats::text(&beginning));
-            let kind = kind.or_else(|| formats::unknown_binary(&beginning));
-            if let Some(kind) = kind {
-                let make = if kind.way.contains("FILE") { "make JSON lines of it: " } else { "" };
-                let (what, next) = (format!("this is not JSON but {}", kind.what), format!("{make}{}", kind.way));
-                return Ok(self.bad_at(0, Cause { what, next }));
+    /// Diagnoses unexpected text between documents.
+    fn unexpected(&mut self) -> Result<InputError, InputError> {
+        const NESTED: &str = "an array within an array, where a document belongs";
+        let (has_document, state) = (self.has_document, self.state);
+        let beginning = self.peek(BEGINNING_BYTES)?.to_vec();
+        if !has_document && state == ArrayState::Outside {
+            let format = formats::binary(&beginning).or_else(|| formats::text(&beginning));
+            let format = format.or_else(|| formats::unknown_binary(&beginning));
+            if let Some(format) = format {
+                let make = if format.next.contains("FILE") { "make JSON lines of it: " } else { "" };
+                let (what, next) = (format!("this is not JSON but {}", format.what), format!("{make}{}", format.next));
+                return Ok(self.bad_at(0, Diagnosis { what, next }));
             }
         }
         if beginning.starts_with(b"\x1f\x8b") {
-            let next = "put the files together uncompressed: zcat -f FILES".to_owned();
-            return Ok(self.bad_at(0, Cause { what: "data compressed by gzip after other text".to_owned(), next }));
+            let next = "decompress the parts while joining them: zcat -f PART1 PART2".to_owned();
+            return Ok(self.bad_at(0, Diagnosis { what: "data compressed by gzip after other text".to_owned(), next }));
         }
-        if let Err(error) = std::str::from_utf8(&beginning)
-            && error.error_len().is_some()
-            && error.valid_up_to() < 4
-        {
-            return Ok(self.not_utf8(error.valid_up_to()));
+        if let Some(at @ 0..4) = invalid_utf8(&beginning) {
+            return Ok(self.not_utf8(at));
         }
-        let cause = |what: &str, next: &str| Cause { what: what.to_owned(), next: next.to_owned() };
-        // These are about what came last, which may be lines before.
+        let cause = Diagnosis::new;
+        // These errors belong to the previous token, which may be on an earlier line.
         let earlier = match (beginning[0], state) {
-            (b']', State::AfterComma) => Some(("a comma before `]`", "remove the comma")),
-            (b'{', State::AfterElement) => Some(("a comma is missing after a document", "write it, or the `]`")),
+            (b']', ArrayState::AfterComma) => Some(("a comma before `]`", "remove the comma")),
+            (b'{', ArrayState::AfterElement) => Some(("a comma is missing after a document", "write it, or the `]`")),
             _ => None,
         };
         if let Some((what, next)) = earlier {
-            return Ok(BadText::Line { line: self.last_line, what: what.to_owned(), next: next.to_owned() });
+            return Ok(InputError::Line { line: self.last_line, what: what.to_owned(), next: next.to_owned() });
         }
         let first_line = beginning.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let cause = match (beginning[0], state) {
-            (b',', State::Outside) => {
+            (b',', ArrayState::Outside) => {
                 cause("a comma after a document", "remove the comma, or put all documents into [ ]")
             }
-            (b';', State::Outside) => cause("a `;` after a document", "remove it"),
-            (b'}', _) => cause("a `}` without its `{`", "remove it, or write the `{`"),
-            (b']', State::Outside) => cause("a `]` without its `[`", "remove it, or write the `[` at the beginning"),
+            (b';', ArrayState::Outside) => cause("a `;` after a document", "remove it"),
+            (b'}', _) => cause("a `}` without its `{`", "remove it, or add the `{`"),
+            (b']', ArrayState::Outside) => cause("a `]` without its `[`", "remove it, or add the `[` at the beginning"),
             (b'"', _) if beginning.starts_with(b"\"{\"\"") => cause(
                 "a cell of a spreadsheet that holds JSON, with its quotes doubled",
                 r#"sed -E 's/^[^{]*//; s/[^}]*$//; s/""/"/g' FILE"#,
             ),
             (b'"', _) if beginning.starts_with(b"\"{") => {
-                cause("a text that holds JSON, where a document belongs", "take it out of its text first: jq -r . FILE")
+                cause("a string that holds JSON, where a document belongs", "unquote it first: jq -r . FILE")
             }
-            (b'"', _) => cause("a text where a document belongs", "a document is an object: { ... }"),
-            (b'[', _) => {
-                let is_documents = beginning[1..].trim_ascii_start().starts_with(b"{");
-                let next = match is_documents {
-                    true => "make one array of them: jq -c '.[][]' FILE",
-                    false => "give each part its name: jq -c '.[] | {id: .[0], name: .[1]}' FILE",
-                };
-                cause("an array within an array, where a document belongs", next)
+            (b'"', _) => cause("a string where a document belongs", "a document is an object: { ... }"),
+            (b'[', _) if beginning[1..].trim_ascii_start().starts_with(b"{") => {
+                cause(NESTED, "flatten the arrays: jq -c '.[][]' FILE")
             }
+            (b'[', _) => cause(NESTED, "name the elements: jq -c '.[] | {id: .[0], name: .[1]}' FILE"),
             (b'0'..=b'9', _) if first_line.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'\r' | b' ')) => {
                 cause("a number where a document belongs", "a document is an object: { ... }")
             }
-            _ => diagnosis::unexpected(&beginning, Wanted::Document),
+            _ => diagnosis::unexpected(&beginning, Expected::Document),
         };
         Ok(self.bad_at(0, cause))
     }
 
-    /// A document that has no end, or too much text.
-    fn endless(&self) -> BadText {
+    /// The error for a document that is unterminated or too large.
+    fn unterminated(&self) -> InputError {
         let text = &self.buffer[self.at..];
-        if let Err(error) = std::str::from_utf8(text)
-            && error.error_len().is_some()
-        {
-            return self.not_utf8(error.valid_up_to());
-        }
-        let (what, next) = match text.len() > self.most_bytes {
-            true => (
-                format!("the document that begins here has more than {} MiB", self.most_bytes >> 20),
-                "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE",
-            ),
-            false => (
-                "the document that begins here has no end: the file was cut off, or a bracket is missing".to_owned(),
-                "write or copy the file again, or write the bracket",
-            ),
+        let cause = if text.len() > self.max_bytes {
+            let what = format!("the document that begins here has more than {} MiB", self.max_bytes >> 20);
+            Diagnosis::new(what, "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE")
+        } else {
+            let what = "the document that begins here has no end: the file was cut off, or a bracket is missing";
+            Diagnosis::new(what, "write or copy the file again, or add the bracket")
         };
-        self.bad_at(0, Cause { what, next: next.to_owned() })
+        invalid_utf8(text).map_or_else(|| self.bad_at(0, cause), |at| self.not_utf8(at))
     }
 
-    /// A cause within a document; bytes that are no UTF-8 before it come first.
-    fn bad(&self, at: usize, cause: Cause) -> BadText {
+    /// The error for a syntax problem within a document. Invalid UTF-8 before it takes precedence.
+    fn bad(&self, at: usize, cause: Diagnosis) -> InputError {
         let text = &self.buffer[self.at..];
-        match std::str::from_utf8(&text[..(at + 4).min(text.len())]) {
-            Err(error) if error.error_len().is_some() => self.not_utf8(error.valid_up_to()),
-            _ => self.bad_at(at, cause),
-        }
+        invalid_utf8(&text[..(at + 4).min(text.len())]).map_or_else(|| self.bad_at(at, cause), |at| self.not_utf8(at))
     }
 
-    fn not_utf8(&self, at: usize) -> BadText {
+    fn not_utf8(&self, at: usize) -> InputError {
         self.bad_at(at, diagnosis::encoding(&self.buffer, self.at + at))
     }
 
-    fn bad_at(&self, at: usize, Cause { what, next }: Cause) -> BadText {
+    fn bad_at(&self, at: usize, Diagnosis { what, next }: Diagnosis) -> InputError {
         let lines = self.place.lines + line_ends(&self.buffer[self.at..self.at + at], self.after_return);
-        BadText::Line { line: lines + 1, what, next: self.source.way(&next) }
+        InputError::Line { line: lines + 1, what, next: self.source.advice(&next) }
     }
 }
 
-/// How many lines end in a text: each with LF, CR or both.
+/// The offset of the first invalid UTF-8 sequence. An incomplete character at the end does not count.
+fn invalid_utf8(text: &[u8]) -> Option<usize> {
+    std::str::from_utf8(text).err().filter(|error| error.error_len().is_some()).map(|error| error.valid_up_to())
+}
+
+/// Counts line breaks: LF, CR or CRLF.
 fn line_ends(text: &[u8], mut after_return: bool) -> u64 {
     let ends = text.iter().filter(|byte| {
         let is_end = **byte == b'\r' || (**byte == b'\n' && !after_return);

@@ -1,26 +1,11 @@
-//! Files that are no JSON: what they are, and the way from there to documents.
+//! Recognises file formats other than JSON. The advice is usually a command whose output can be loaded.
 
-use super::diagnosis;
+use super::diagnosis::{self, Diagnosis};
 
-/// What a file is, and how its data gets out.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Kind {
-    pub what: String,
-    /// A command whose output can be loaded, or what else to do. `FILE` is the file, `ENCODING`
-    /// Python's name of its encoding.
-    pub way: String,
-}
-
-impl Kind {
-    fn new(what: &str, way: &str) -> Kind {
-        Kind { what: what.to_owned(), way: way.to_owned() }
-    }
-}
-
-const SAVE_AS_CSV: &str = "save the sheet as CSV (UTF-8) and load that: the message then has the command for it";
+const SAVE_AS_CSV: &str = "save the sheet as CSV (UTF-8) and load that file to get the conversion command";
 const NO_DATA: &str = "export the data itself, as JSON or CSV";
 
-/// Where a file has which bytes, what it then is, and the way to its data.
+/// Binary formats as (offset, magic bytes, description, advice).
 const BINARY: &[(usize, &[u8], &str, &str)] = &[
     (0, b"SQLite format 3\0", "an SQLite database", "sqlite3 -json FILE 'SELECT * FROM ...'"),
     (0, b"PAR1", "a Parquet file", "duckdb -c \"COPY (FROM 'FILE') TO '/dev/stdout' (FORMAT json)\""),
@@ -29,7 +14,7 @@ const BINARY: &[(usize, &[u8], &str, &str)] = &[
     (0, b"Obj\x01", "an Avro file", "avro-tools tojson FILE"),
     (0, b"{\\rtf", "a rich text (RTF) document", "save it as plain text"),
     (0, b"%PDF-", "a PDF document", NO_DATA),
-    (0, b"bplist00", "a property list of macOS", "plutil -convert json -o - FILE"),
+    (0, b"bplist00", "a macOS property list", "plutil -convert json -o - FILE"),
     (0, b"PK\x05\x06", "an empty zip archive", NO_DATA),
     (0, b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "an old Excel or Word file", SAVE_AS_CSV),
     (0, b"\x28\xb5\x2f\xfd", "compressed by zstd", "zstd -dc FILE"),
@@ -46,7 +31,7 @@ const BINARY: &[(usize, &[u8], &str, &str)] = &[
     (0, b"\x80\x04\x95", "a Python pickle", "write it with json.dumps instead"),
 ];
 
-/// What dumps of databases begin with, apart from comments.
+/// How SQL dumps begin, apart from comments.
 const SQL: &[&str] = &[
     "insert into",
     "create table",
@@ -62,37 +47,41 @@ const SQL: &[&str] = &[
     "/*!",
 ];
 
-/// The kind of a file that is no text, by its first bytes.
-pub(super) fn binary(head: &[u8]) -> Option<Kind> {
+/// Recognises a binary format by its first bytes.
+pub(super) fn binary(head: &[u8]) -> Option<Diagnosis> {
     let has = |part: &[u8]| head.windows(part.len()).any(|window| window == part);
     if head.starts_with(b"PK\x03\x04") {
         return Some(match () {
-            () if has(b"xl/") => Kind::new("an Excel workbook", SAVE_AS_CSV),
-            () if has(b"opendocument.spreadsheet") => Kind::new("a LibreOffice spreadsheet", SAVE_AS_CSV),
-            () if has(b"word/") || has(b"ppt/") || has(b"opendocument") => Kind::new("an Office document", NO_DATA),
-            // The list of contents comes first in what Office writes, the names of its parts may come late.
-            () if has(b"[Content_Types].xml") => Kind::new("an Excel workbook or another Office file", SAVE_AS_CSV),
-            () => Kind::new("a zip archive", "unzip -p FILE"),
+            () if has(b"xl/") => Diagnosis::new("an Excel workbook", SAVE_AS_CSV),
+            () if has(b"opendocument.spreadsheet") => Diagnosis::new("a LibreOffice spreadsheet", SAVE_AS_CSV),
+            () if has(b"word/") || has(b"ppt/") || has(b"opendocument") => {
+                Diagnosis::new("an Office document", NO_DATA)
+            }
+            // Office writes its table of contents first. The part names may lie beyond `head`.
+            () if has(b"[Content_Types].xml") => {
+                Diagnosis::new("an Excel workbook or another Office file", SAVE_AS_CSV)
+            }
+            () => Diagnosis::new("a zip archive", "unzip -p FILE"),
         });
     }
     let fits =
         |(at, bytes, ..): &&(usize, &[u8], &str, &str)| head.get(*at..).is_some_and(|rest| rest.starts_with(bytes));
-    if let Some((_, _, what, way)) = BINARY.iter().find(fits) {
-        return Some(Kind::new(what, way));
+    if let Some((_, _, what, advice)) = BINARY.iter().find(fits) {
+        return Some(Diagnosis::new(*what, *advice));
     }
-    // Its length, and the type of its first field.
+    // A BSON document starts with its length and the type of its first field.
     let is_bson = matches!(head, [_, _, 0, 0, 1..=0x13, b'A'..=b'z', ..]);
-    is_bson.then(|| Kind::new("BSON, as MongoDB dumps it", "bsondump --quiet FILE"))
+    is_bson.then(|| Diagnosis::new("BSON, as MongoDB dumps it", "bsondump --quiet FILE"))
 }
 
-/// The kind of a file by its beginning, if that cannot be text in any encoding.
-pub(super) fn unknown_binary(beginning: &[u8]) -> Option<Kind> {
+/// Recognises bytes that cannot be text in any encoding.
+pub(super) fn unknown_binary(beginning: &[u8]) -> Option<Diagnosis> {
     let is_control = |byte: &u8| *byte < 0x20 && !matches!(*byte, b'\t'..=b'\r' | 0x1a | 0x1b | 0x1e);
-    beginning.iter().any(is_control).then(|| Kind::new("a binary file", NO_DATA))
+    beginning.iter().any(is_control).then(|| Diagnosis::new("a binary file", NO_DATA))
 }
 
-/// The kind of a text that is no JSON, by its beginning.
-pub(super) fn text(beginning: &[u8]) -> Option<Kind> {
+/// Recognises a text format by its first lines.
+pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
     let text = String::from_utf8_lossy(beginning);
     let text = text.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
     let lines: Vec<&str> = text.split(['\n', '\r']).filter(|line| !line.trim().is_empty()).take(3).collect();
@@ -106,40 +95,42 @@ pub(super) fn text(beginning: &[u8]) -> Option<Kind> {
         let is_name = |c: char| c.is_alphanumeric() || matches!(c, '[' | ']' | '.' | '_' | '-' | ' ');
         let is_section = first.len() > 2 && first.ends_with(']') && first.chars().all(is_name);
         let is_settings = is_section && lines.get(1).is_some_and(|line| line.contains('='));
-        return is_settings.then(|| Kind::new("settings (TOML or INI)", NO_DATA));
+        return is_settings.then(|| Diagnosis::new("settings (TOML or INI)", NO_DATA));
     }
     if begins(&["<!doctype html", "<html", "<head", "<body"]) {
-        let way = "look at it: it may be an error or a login that was saved in place of the data";
-        return Some(Kind::new("a web page (HTML)", way));
+        let advice = "check it: an error or login page may have been saved instead of the data";
+        return Some(Diagnosis::new("a web page (HTML)", advice));
     }
     if begins(&["<?xml"]) || (first.starts_with('<') && !first.starts_with("<!--") && text.contains('>')) {
-        return Some(Kind::new("XML", "xq -c '.ROOT.ELEMENT[]' FILE"));
+        return Some(Diagnosis::new("XML", "xq -c '.ROOT.ELEMENT[]' FILE"));
     }
     if begins(&["http/1.", "http/2"]) {
-        return Some(Kind::new("an answer of a web server with its headers", "save it without them (curl without -i)"));
+        return Some(Diagnosis::new("an HTTP response with its headers", "save it without them (curl without -i)"));
     }
     if begins(&["version https://git-lfs"]) {
-        return Some(Kind::new("a pointer of Git LFS to the file", "git lfs pull"));
+        return Some(Diagnosis::new("a Git LFS pointer", "git lfs pull"));
     }
     let is_sql = |line: &&str| SQL.iter().any(|word| line.to_ascii_lowercase().starts_with(word));
     if lines.iter().any(is_sql) || (first.starts_with("--") && !first.starts_with("---")) {
-        let way = "load it into its database, and export rows as JSON (psql -At -c 'SELECT row_to_json(t) FROM t', sqlite3 -json)";
-        return Some(Kind::new("SQL", way));
+        let advice = "load it into its database, and export rows as JSON (psql -At -c 'SELECT row_to_json(t) FROM t', sqlite3 -json)";
+        return Some(Diagnosis::new("SQL", advice));
     }
     if let Some(kind) = table(beginning) {
         return Some(kind);
     }
     let is_marked = first == "---" || first.starts_with("--- ") || lower.starts_with("%yaml");
     let is_list = first.starts_with("- ") || (is_marked && lines.get(1).is_some_and(|line| line.starts_with("- ")));
-    // One line like this is what a server or a program said, not data.
+    // A single `name: text` line is more likely an error message than YAML.
     if is_marked || is_list || (lines.len() > 1 && lines.iter().all(|line| is_yaml(line))) {
-        return Some(Kind::new("YAML", if is_list { "yq -o=json -I=0 '.[]' FILE" } else { "yq -o=json -I=0 . FILE" }));
+        return Some(Diagnosis::new(
+            "YAML",
+            if is_list { "yq -o=json -I=0 '.[]' FILE" } else { "yq -o=json -I=0 . FILE" },
+        ));
     }
     let is_cell = |line: &&str| line.trim().chars().all(|c| c.is_alphanumeric() || "_-.@".contains(c));
     let is_column = lines.len() > 1 && first.starts_with(char::is_alphabetic) && lines.iter().all(is_cell);
-    let way =
-        r#"make JSON lines of it: jq -Rc 'rtrimstr("\r") as $name | inputs | rtrimstr("\r") | {($name): .}' FILE"#;
-    is_column.then(|| Kind::new("CSV with one column", way))
+    let advice = r#"jq -Rc 'rtrimstr("\r") as $name | inputs | rtrimstr("\r") | {($name): .}' FILE"#;
+    is_column.then(|| Diagnosis::new("CSV with one column", advice))
 }
 
 fn is_yaml(line: &str) -> bool {
@@ -149,11 +140,11 @@ fn is_yaml(line: &str) -> bool {
         || line.split_once(':').is_some_and(|(name, rest)| is_name(name) && (rest.is_empty() || rest.starts_with(' ')))
 }
 
-/// JSON with other text before it: of a log, a stream of events or a script.
-fn wrapped(lines: &[&str]) -> Option<Kind> {
+/// Recognises JSON that is embedded in a log, an event stream or a script.
+fn wrapped(lines: &[&str]) -> Option<Diagnosis> {
     let is_event = |line: &&str| line.strip_prefix("data:").is_some_and(|data| data.trim_start().starts_with('{'));
     if lines.iter().any(is_event) {
-        return Some(Kind::new("a stream of events (SSE)", "sed -n 's/^data: *//p' FILE"));
+        return Some(Diagnosis::new("a stream of events (SSE)", "sed -n 's/^data: *//p' FILE"));
     }
     let before = |line: &str| {
         let at = line.find(['{', '['])?;
@@ -167,32 +158,32 @@ fn wrapped(lines: &[&str]) -> Option<Kind> {
     };
     let first = before(lines.first()?)?;
     let what = format!("text with JSON in it: `{}` is before it", first.chars().take(40).collect::<String>());
-    // Of one document over several lines only the first has text before it.
+    // A multi-line document has a prefix only on its first line.
     let each = lines.len() > 1 && before(lines[1]).is_some();
-    let way = if each { "sed 's/^[^[{]*//' FILE" } else { "sed '1s/^[^[{]*//; $s/[;) ]*$//' FILE" };
-    Some(Kind { what, way: way.to_owned() })
+    let advice = if each { "sed 's/^[^[{]*//' FILE" } else { "sed '1s/^[^[{]*//; $s/[;) ]*$//' FILE" };
+    Some(Diagnosis::new(what, advice))
 }
 
-/// How many fields a line has that are separated by this sign, and how many of them hold something.
-fn fields(line: &str, sign: char) -> (usize, usize) {
+/// Counts the fields of a line: all of them, and the non-empty ones.
+fn fields(line: &str, separator: char) -> (usize, usize) {
     let mut quoted = false;
     let is_end = |c: char| {
         quoted ^= c == '"';
-        c == sign && !quoted
+        c == separator && !quoted
     };
     let filled = line.split(is_end).map(|field| !field.trim().is_empty());
     filled.fold((0, 0), |(all, filled), is_filled| (all + 1, filled + usize::from(is_filled)))
 }
 
-/// Lines whose fields are separated by the same sign. Spreadsheets put titles, empty rows and `sep=;` above them.
-fn table(beginning: &[u8]) -> Option<Kind> {
+/// Recognises CSV and TSV. Spreadsheets may put titles, empty rows and `sep=;` above the header.
+fn table(beginning: &[u8]) -> Option<Diagnosis> {
     let text = String::from_utf8_lossy(beginning).replace("\r\n", "\n");
     let text = text.trim_start_matches('\u{feff}');
     let mut lines: Vec<(usize, String)> = Vec::new();
     let mut quoted = false;
     for (number, line) in text.split(['\n', '\r']).enumerate().filter(|(_, line)| !line.trim().is_empty()).take(20) {
         match lines.last_mut() {
-            // A field in quotes may have several lines.
+            // A quoted field may span lines.
             Some((_, before)) if quoted => before.push_str(line),
             _ => lines.push((number, line.to_owned())),
         }
@@ -201,27 +192,27 @@ fn table(beginning: &[u8]) -> Option<Kind> {
     if lines.iter().any(|(_, line)| line.trim_start().starts_with(['{', '[', '`'])) {
         return None;
     }
-    // As programs draw it for people.
+    // A table drawn with ASCII borders.
     if lines.first().is_some_and(|(_, line)| line.starts_with(['|', '+'])) {
-        return Some(Kind::new("a table that was printed", NO_DATA));
+        return Some(Diagnosis::new("a printed table", NO_DATA));
     }
-    // The names of the columns are the first line of several fields that the next line has, too.
-    let names = |sign: char| {
-        let row = |at: usize| lines.get(at).map(|(_, line)| fields(line, sign));
+    // The header is the first line that has several fields, and as many as the next line.
+    let names = |separator: char| {
+        let row = |at: usize| lines.get(at).map(|(_, line)| fields(line, separator));
         let is_names = |at: &usize| {
             let next = row(at + 1).map_or(*at == 0, |(all, _)| row(*at).is_some_and(|(here, _)| here == all));
             next && row(*at).is_some_and(|(_, filled)| filled > 1)
         };
-        (0..lines.len()).find(is_names).map(|at| (lines[at].0, sign))
+        (0..lines.len()).find(is_names).map(|at| (lines[at].0, separator))
     };
-    let (above, sign) = ['\t', ';', ',', '|'].into_iter().filter_map(names).min_by_key(|(above, _)| *above)?;
-    let kind = if sign == '\t' { "TSV (a table with tabs)" } else { "CSV" };
-    let mut what = match sign {
+    let (above, separator) = ['\t', ';', ',', '|'].into_iter().filter_map(names).min_by_key(|(above, _)| *above)?;
+    let kind = if separator == '\t' { "TSV (a table with tabs)" } else { "CSV" };
+    let mut what = match separator {
         ',' | '\t' => kind.to_owned(),
-        sign => format!("{kind} with `{sign}` between its fields"),
+        separator => format!("{kind} with `{separator}` between its fields"),
     };
     let mut encoding = "ENCODING";
-    if let Some(word) = diagnosis::old_word(beginning) {
+    if let Some(word) = diagnosis::legacy_word(beginning) {
         encoding = "cp1252";
         what.push_str(&format!(", and not in UTF-8: if it is in Windows-1252, as Excel saves it, it has `{word}`"));
     }
@@ -230,16 +221,16 @@ fn table(beginning: &[u8]) -> Option<Kind> {
         0 => ("", open),
         above => (", itertools", format!("itertools.islice({open}, {above}, None)")),
     };
-    let delimiter = match sign {
+    let delimiter = match separator {
         ',' => String::new(),
         '\t' => ", delimiter=\"\\t\"".to_owned(),
-        sign => format!(", delimiter=\"{sign}\""),
+        separator => format!(", delimiter=\"{separator}\""),
     };
-    let way = format!(
+    let advice = format!(
         "python3 -c 'import csv, json, sys{import}; [print(json.dumps(row, ensure_ascii=False)) \
          for row in csv.DictReader({open}{delimiter}, skipinitialspace=True) if any(row.values())]' FILE"
     );
-    Some(Kind { what, way })
+    Some(Diagnosis::new(what, advice))
 }
 
 #[cfg(test)]
@@ -247,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_told_apart() {
+    fn text_formats_are_recognised() {
         let cases = [
             ("id,city\na,Bern\nb,Graz", "CSV"),
             ("id,city", "CSV"),
@@ -280,7 +271,7 @@ mod tests {
         ];
         for (beginning, word) in cases {
             let kind = text(beginning.as_bytes());
-            let has = |kind: &Kind| kind.what.contains(word) || kind.way.contains(word);
+            let has = |kind: &Diagnosis| kind.what.contains(word) || kind.next.contains(word);
             assert!(kind.as_ref().is_some_and(has), "{beginning:?}: {kind:?}");
         }
         for other in [
@@ -299,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_no_text_are_known_by_their_first_bytes() {
+    fn binary_formats_are_recognised_by_their_first_bytes() {
         let mut tar = vec![b'a'; 257];
         tar.extend_from_slice(b"ustar\0");
         let cases: [(&[u8], &str); 7] = [
@@ -318,6 +309,6 @@ mod tests {
         assert_eq!(binary(b"{\"id\":1}"), None);
         assert!(unknown_binary(b"\x82\xa2id\x01").is_some() && unknown_binary(b"Z\xfcrich\r\n").is_none());
         let old = text(b"id;city\r\na;Z\xfcrich\r\n").unwrap();
-        assert!(old.what.contains("`Zürich`") && old.way.contains("cp1252"), "{old:?}");
+        assert!(old.what.contains("`Zürich`") && old.next.contains("cp1252"), "{old:?}");
     }
 }

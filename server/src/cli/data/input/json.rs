@@ -1,60 +1,60 @@
-//! Where a JSON object ends in a text, and where the field is that names it; or the first place that is no JSON, and why.
+//! Scans a JSON object for its end and its key field, or diagnoses its first syntax error.
 //!
-//! A parser of values does neither: it rounds long numbers, and it knows a place but no cause. What is taken here is what
-//! `serde_json` takes, which a test compares. The text need not be UTF-8: that is for the caller to check.
+//! `serde_json` is not suitable here: it rounds long numbers, and reports where an error is but not its likely cause. A
+//! test checks that both accept the same input. The caller must check that the text is UTF-8.
 
 use std::ops::Range;
 
-use super::diagnosis::{self, Cause, Wanted};
+use super::diagnosis::{self, Diagnosis, Expected};
 
-/// How deep arrays and objects may be within each other, as `serde_json` has it.
-pub(in crate::cli::data) const MAX_DEPTH: usize = 127;
-/// So much of the text is needed to name a cause.
-const LOOK_BYTES: usize = 64;
+/// The nesting limit, as in `serde_json`.
+pub const MAX_DEPTH: usize = 127;
+/// How much text after an error the diagnosis needs.
+const DIAGNOSIS_BYTES: usize = 64;
 
-/// An object at the beginning of a text.
+/// The result of scanning an object.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::cli::data) struct Object {
-    /// The byte after it.
+pub struct Object {
+    /// The offset after the closing brace.
     pub end: usize,
-    /// The value of the field that was asked for; of the last one, if there are more.
+    /// The value of the requested field. If the field is repeated, the last one counts.
     pub field: Option<Range<usize>>,
 }
 
-/// Why there is none.
+/// Why scanning failed.
 #[derive(Debug)]
-pub(in crate::cli::data) enum Stop {
+pub enum ScanError {
     /// The text ends before the object does.
-    Short,
-    /// What follows `at` is no JSON.
-    Bad { at: usize, cause: Cause },
+    Incomplete,
+    /// There is a syntax error at `at`.
+    Bad { at: usize, cause: Diagnosis },
 }
 
-/// Reads the object that `text` begins with. `whole`: nothing comes after this text.
-pub(in crate::cli::data) fn object(text: &[u8], field: &str, whole: bool) -> Result<Object, Stop> {
-    let mut walk = Walk { text, at: 0, depth: 0, field, whole, found: None };
-    if walk.byte()? != b'{' {
-        return Err(walk.unexpected(Wanted::Document));
+/// Scans the object at the start of `text`. `whole` means that no more input follows.
+pub fn object(text: &[u8], field: &str, whole: bool) -> Result<Object, ScanError> {
+    let mut scanner = Scanner { text, at: 0, depth: 0, field, whole, found: None };
+    if scanner.byte()? != b'{' {
+        return Err(scanner.unexpected(Expected::Document));
     }
-    walk.object()?;
-    Ok(Object { end: walk.at, field: walk.found })
+    scanner.value()?;
+    Ok(Object { end: scanner.at, field: scanner.found })
 }
 
-/// The same object on one line: without what is blank between its parts.
-pub(in crate::cli::data) fn on_one_line(text: &[u8]) -> Vec<u8> {
-    let mut line = Vec::with_capacity(text.len());
-    let (mut quoted, mut escaped) = (false, false);
-    for byte in text {
-        if quoted || !byte.is_ascii_whitespace() {
-            line.push(*byte);
-        }
-        quoted ^= *byte == b'"' && !escaped;
-        escaped = quoted && *byte == b'\\' && !escaped;
+/// Removes the whitespace between the tokens of a multi-line object. Returns a one-line object unchanged.
+pub fn on_one_line(mut text: Vec<u8>) -> Vec<u8> {
+    if text.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
+        let (mut quoted, mut escaped) = (false, false);
+        text.retain(|byte| {
+            quoted ^= *byte == b'"' && !escaped;
+            escaped = quoted && *byte == b'\\' && !escaped;
+            quoted || !byte.is_ascii_whitespace()
+        });
+        text.shrink_to_fit();
     }
-    line
+    text
 }
 
-struct Walk<'a> {
+struct Scanner<'a> {
     text: &'a [u8],
     at: usize,
     depth: usize,
@@ -63,138 +63,104 @@ struct Walk<'a> {
     found: Option<Range<usize>>,
 }
 
-impl Walk<'_> {
-    /// The next byte that is not blank; it is not taken.
-    fn next(&mut self) -> Result<u8, Stop> {
-        while let Some(byte) = self.text.get(self.at) {
-            if !matches!(byte, b' ' | b'\t' | b'\n' | b'\r') {
-                return Ok(*byte);
-            }
+impl Scanner<'_> {
+    /// Skips whitespace, and returns the next byte without consuming it.
+    fn next(&mut self) -> Result<u8, ScanError> {
+        while matches!(self.byte()?, b' ' | b'\t' | b'\n' | b'\r') {
             self.at += 1;
         }
-        Err(Stop::Short)
+        self.byte()
     }
 
-    fn byte(&self) -> Result<u8, Stop> {
-        self.text.get(self.at).copied().ok_or(Stop::Short)
+    fn byte(&self) -> Result<u8, ScanError> {
+        self.text.get(self.at).copied().ok_or(ScanError::Incomplete)
     }
 
-    fn bad(&self, at: usize, what: impl Into<String>, next: impl Into<String>) -> Stop {
-        Stop::Bad { at, cause: Cause { what: what.into(), next: next.into() } }
+    fn bad(&self, at: usize, what: impl Into<String>, next: impl Into<String>) -> ScanError {
+        ScanError::Bad { at, cause: Diagnosis::new(what, next) }
     }
 
-    /// What is at this place does not belong there.
-    fn unexpected(&self, wanted: Wanted) -> Stop {
+    /// Diagnoses the token at the current offset.
+    fn unexpected(&self, wanted: Expected) -> ScanError {
         let rest = &self.text[self.at..];
-        if rest.len() < LOOK_BYTES && !self.whole {
-            return Stop::Short;
+        if rest.len() < DIAGNOSIS_BYTES && !self.whole {
+            return ScanError::Incomplete;
         }
-        Stop::Bad { at: self.at, cause: diagnosis::unexpected(&rest[..rest.len().min(LOOK_BYTES)], wanted) }
+        ScanError::Bad { at: self.at, cause: diagnosis::unexpected(&rest[..rest.len().min(DIAGNOSIS_BYTES)], wanted) }
     }
 
-    /// Something is missing after the part that ended at `after`; unless what is there instead says more.
-    fn missing(&self, after: usize, what: &str) -> Stop {
-        match self.unexpected(Wanted::Mark) {
-            Stop::Bad { cause, .. } if cause.what.is_empty() => {
+    /// Reports that `what` is missing at offset `after`, unless the next token is a recognised mistake.
+    fn missing(&self, after: usize, what: &str) -> ScanError {
+        match self.unexpected(Expected::Punctuation) {
+            ScanError::Bad { cause, .. } if cause.what.is_empty() => {
                 if self.text[after - 1] == b'"' && self.text[self.at].is_ascii_alphabetic() {
-                    let what = format!("a text ends before `{}`", char::from(self.text[self.at]));
-                    return self.bad(after, what, "write a quote within a text as \\\"; or the missing comma");
+                    let what = format!("a string ends before `{}`", char::from(self.text[self.at]));
+                    return self.bad(after, what, "write a quote within a string as \\\", or add the missing comma");
                 }
                 let begin = after.saturating_sub(24);
                 let before = String::from_utf8_lossy(&self.text[begin..after]).replace('\u{fffd}', "");
-                self.bad(after, format!("{what} is missing after `{}`", before.trim()), format!("write the {what}"))
+                self.bad(after, format!("{what} is missing after `{}`", before.trim()), format!("add the {what}"))
             }
             other => other,
         }
     }
 
-    fn enter(&mut self) -> Result<(), Stop> {
+    /// Scans the comma-separated elements of an object or array, from its opening bracket to `close`.
+    fn elements(&mut self, close: u8, element: impl Fn(&mut Self) -> Result<(), ScanError>) -> Result<(), ScanError> {
+        if self.depth == MAX_DEPTH {
+            let what = format!("objects and arrays are nested more than {MAX_DEPTH} levels deep");
+            return Err(self.bad(self.at, what, "store the inner part as a separate document"));
+        }
         self.depth += 1;
         self.at += 1;
-        if self.depth > MAX_DEPTH {
-            let what = format!("more than {MAX_DEPTH} objects and arrays are within each other");
-            return Err(self.bad(self.at - 1, what, "store the inner part as a document of its own"));
+        while self.next()? != close {
+            element(self)?;
+            let after = self.at;
+            match self.next()? {
+                b',' => {}
+                byte if byte == close => break,
+                _ => return Err(self.missing(after, &format!("`,` or `{}`", char::from(close)))),
+            }
+            let comma = self.at;
+            self.at += 1;
+            if self.next()? == close {
+                return Err(self.bad(comma, format!("a comma before `{}`", char::from(close)), "remove the comma"));
+            }
+        }
+        self.depth -= 1;
+        self.at += 1;
+        Ok(())
+    }
+
+    /// Scans `"name": value`.
+    fn member(&mut self) -> Result<(), ScanError> {
+        if self.byte()? != b'"' {
+            return Err(self.unexpected(Expected::Name));
+        }
+        let name = self.string()?;
+        if self.next()? != b':' {
+            return Err(self.missing(name.end, "`:`"));
+        }
+        self.at += 1;
+        self.next()?;
+        let begin = self.at;
+        self.value()?;
+        if self.depth == 1 && self.is_field(name) {
+            self.found = Some(begin..self.at);
         }
         Ok(())
     }
 
-    fn leave(&mut self) {
-        self.depth -= 1;
-        self.at += 1;
-    }
-
-    fn object(&mut self) -> Result<(), Stop> {
-        self.enter()?;
-        if self.next()? == b'}' {
-            self.leave();
-            return Ok(());
-        }
-        loop {
-            if self.next()? != b'"' {
-                return Err(self.unexpected(Wanted::Name));
-            }
-            let name = self.string()?;
-            if self.next()? != b':' {
-                return Err(self.missing(name.end, "`:`"));
-            }
-            self.at += 1;
-            self.next()?;
-            let begin = self.at;
-            self.value()?;
-            if self.depth == 1 && self.is_field(name) {
-                self.found = Some(begin..self.at);
-            }
-            if self.ends(b'}')? {
-                return Ok(());
-            }
-        }
-    }
-
-    fn array(&mut self) -> Result<(), Stop> {
-        self.enter()?;
-        if self.next()? == b']' {
-            self.leave();
-            return Ok(());
-        }
-        loop {
-            self.value()?;
-            if self.ends(b']')? {
-                return Ok(());
-            }
-        }
-    }
-
-    /// After a part: whether the object or array ends, or another part follows a comma.
-    fn ends(&mut self, close: u8) -> Result<bool, Stop> {
-        let after = self.at;
-        match self.next()? {
-            b',' => {
-                let comma = self.at;
-                self.at += 1;
-                if self.next()? == close {
-                    let what = format!("a comma before `{}`", char::from(close));
-                    return Err(self.bad(comma, what, "remove the comma"));
-                }
-                Ok(false)
-            }
-            byte if byte == close => {
-                self.leave();
-                Ok(true)
-            }
-            _ => Err(self.missing(after, &format!("`,` or `{}`", char::from(close)))),
-        }
-    }
-
-    fn value(&mut self) -> Result<(), Stop> {
+    fn value(&mut self) -> Result<(), ScanError> {
         let word = match self.next()? {
-            b'{' => return self.object(),
-            b'[' => return self.array(),
+            b'{' => return self.elements(b'}', Self::member),
+            b'[' => return self.elements(b']', Self::value),
             b'"' => return self.string().map(|_| ()),
             b'-' | b'0'..=b'9' => return self.number(),
             b't' => "true",
             b'f' => "false",
             b'n' => "null",
-            _ => return Err(self.unexpected(Wanted::Value)),
+            _ => return Err(self.unexpected(Expected::Value)),
         };
         let rest = &self.text[self.at..];
         if rest.starts_with(word.as_bytes()) {
@@ -202,13 +168,13 @@ impl Walk<'_> {
             return Ok(());
         }
         if word.as_bytes().starts_with(rest) {
-            return Err(Stop::Short);
+            return Err(ScanError::Incomplete);
         }
-        Err(self.unexpected(Wanted::Value))
+        Err(self.unexpected(Expected::Value))
     }
 
-    /// Passes a text in quotes; where it is, the quotes included.
-    fn string(&mut self) -> Result<Range<usize>, Stop> {
+    /// Scans a string, and returns its location including the quotes.
+    fn string(&mut self) -> Result<Range<usize>, ScanError> {
         let begin = self.at;
         self.at += 1;
         loop {
@@ -219,13 +185,13 @@ impl Walk<'_> {
                 }
                 b'\\' => self.escape()?,
                 b'\n' | b'\r' => {
-                    let what = "a text does not end on its line: a `\"` is missing, or it has a line break";
+                    let what = "a string does not end on its line: a `\"` is missing, or it has a line break";
                     return Err(self.bad(self.at, what, "write the `\"`, or the line break as \\n"));
                 }
-                b'\t' => return Err(self.bad(self.at, "a tab within a text", "write it as \\t")),
-                0 => return Err(self.unexpected(Wanted::Value)),
+                b'\t' => return Err(self.bad(self.at, "a tab within a string", "write it as \\t")),
+                0 => return Err(self.unexpected(Expected::Value)),
                 byte if byte < 0x20 => {
-                    let what = format!("the control character {byte:02x} within a text");
+                    let what = format!("the control character {byte:02x} within a string");
                     return Err(self.bad(self.at, what, format!("write it as \\u{byte:04x}, or remove it")));
                 }
                 _ => self.at += 1,
@@ -233,7 +199,7 @@ impl Walk<'_> {
         }
     }
 
-    fn escape(&mut self) -> Result<(), Stop> {
+    fn escape(&mut self) -> Result<(), ScanError> {
         let begin = self.at;
         self.at += 1;
         let kind = self.byte()?;
@@ -251,15 +217,15 @@ impl Walk<'_> {
             }
             _ => {
                 let what = match kind.is_ascii_graphic() {
-                    true => format!("`\\{}` within a text has no meaning in JSON", char::from(kind)),
-                    false => "a backslash without a meaning within a text".to_owned(),
+                    true => format!("`\\{}` within a string has no meaning in JSON", char::from(kind)),
+                    false => "an invalid backslash escape within a string".to_owned(),
                 };
                 Err(self.bad(begin, what, "write a backslash as \\\\"))
             }
         }
     }
 
-    fn digits(&mut self) -> Result<usize, Stop> {
+    fn digits(&mut self) -> Result<usize, ScanError> {
         let begin = self.at;
         while self.byte()?.is_ascii_digit() {
             self.at += 1;
@@ -267,7 +233,7 @@ impl Walk<'_> {
         Ok(self.at - begin)
     }
 
-    fn number(&mut self) -> Result<(), Stop> {
+    fn number(&mut self) -> Result<(), ScanError> {
         let begin = self.at;
         self.at += usize::from(self.byte()? == b'-');
         let first = self.byte()?;
@@ -286,7 +252,7 @@ impl Walk<'_> {
             return Ok(());
         }
         self.at = begin;
-        Err(self.unexpected(Wanted::Value))
+        Err(self.unexpected(Expected::Value))
     }
 
     fn is_field(&self, name: Range<usize>) -> bool {
@@ -309,13 +275,13 @@ mod tests {
 
     fn cause(text: &str) -> (usize, String) {
         match object(text.as_bytes(), "id", true) {
-            Err(Stop::Bad { at, cause }) => (at, cause.what),
+            Err(ScanError::Bad { at, cause }) => (at, cause.what),
             other => panic!("{text}: {other:?}"),
         }
     }
 
     #[test]
-    fn the_field_is_found_where_it_is_and_nowhere_else() {
+    fn only_a_top_level_field_is_found() {
         let cases = [
             (r#"{"id":1}"#, Some("1")),
             (r#"{"a":{"id":2},"id" : "x" }, more"#, Some(r#""x""#)),
@@ -331,11 +297,11 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_ends_early_is_short_at_every_place() {
+    fn every_prefix_of_an_object_is_incomplete() {
         let text = r#"{"id":"a\"é","n":[-1.5e+3,true,null,{}],"o":{"x":false}}"#;
         for end in 0..text.len() {
             assert!(
-                matches!(object(&text.as_bytes()[..end], "id", false), Err(Stop::Short)),
+                matches!(object(&text.as_bytes()[..end], "id", false), Err(ScanError::Incomplete)),
                 "{}",
                 &text[..end.min(9)]
             );
@@ -348,19 +314,19 @@ mod tests {
         let deep = |levels: usize| format!("{{\"a\":{}1{}}}", "[".repeat(levels - 1), "]".repeat(levels - 1));
         assert!(object(deep(MAX_DEPTH).as_bytes(), "id", true).is_ok());
         assert!(serde_json::from_str::<serde_json::Value>(&deep(MAX_DEPTH)).is_ok());
-        assert!(cause(&deep(MAX_DEPTH + 1)).1.contains("within each other"));
-        assert!(cause(&format!("{{\"a\":{}", "[".repeat(1_000_000))).1.contains("within each other"));
+        assert!(cause(&deep(MAX_DEPTH + 1)).1.contains("levels deep"));
+        assert!(cause(&format!("{{\"a\":{}", "[".repeat(1_000_000))).1.contains("levels deep"));
     }
 
     #[test]
     fn one_line_has_the_same_content() {
         let text = "{\r\n  \"a b\" : \"x \\\\\",\n\t\"c\\\"  d\": [ 1.50 , {} ]\n}";
-        assert_eq!(on_one_line(text.as_bytes()), br#"{"a b":"x \\","c\"  d":[1.50,{}]}"#);
+        assert_eq!(on_one_line(text.into()), br#"{"a b":"x \\","c\"  d":[1.50,{}]}"#);
     }
 
-    /// Any change of some bytes of a document is taken here exactly if `serde_json` takes it.
+    /// Mutates a document at random, and compares the result with `serde_json`.
     #[test]
-    fn what_serde_json_takes_is_taken() {
+    fn the_scanner_accepts_the_same_input_as_serde_json() {
         let sample = r#"{"id":"a\n\u00e9","n":[-1.5e+3,0,10,true,false,null,{},[]],"o":{"x":"/"}}"#.as_bytes();
         let bytes = b"{}[],:\"\\ 01.-+eEtfnu\n\t'/#aN";
         let mut rng = SmallRng::seed_from_u64(7);

@@ -1,19 +1,19 @@
-//! What `load` and `txn` read: a file or standard input, in whatever form people, Windows and spreadsheets save JSON.
+//! The input of `load` and `txn`: JSON from a file or stdin, in the encodings and layouts that common tools produce.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `mod` | opens it and makes UTF-8 of it: from UTF-16 and gzip; refuses what is no text |
-//! | `utf16` | UTF-16 as UTF-8 |
-//! | `live` | a text that is still written |
-//! | `documents` | cuts the text into documents: one a line, an array, or each over several lines |
-//! | `json` | reads one document: its end, and the field that is its key |
-//! | `causes` | why a text is no JSON |
-//! | `kinds` | what a file is that is no JSON, and the way from there |
+//! | `mod` | opens the input, detects gzip and the encoding, rejects binary files |
+//! | `utf16` | converts UTF-16 to UTF-8 |
+//! | `pipe` | reads a pipe, and detects when it is idle |
+//! | `documents` | splits the text into documents: JSON lines, arrays, or multi-line objects |
+//! | `json` | scans one document for its end and its key field |
+//! | `diagnosis` | explains syntax errors |
+//! | `formats` | recognises other file formats, and suggests a conversion |
 
 mod diagnosis;
 mod documents;
-pub(super) mod json;
 mod formats;
+pub(super) mod json;
 mod pipe;
 mod utf16;
 
@@ -24,36 +24,37 @@ use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
 
-pub(super) use documents::{BadText, Documents, Found, Place};
+pub(super) use diagnosis::Diagnosis;
+pub(super) use documents::{Documents, InputError, RawDocument, TextOffset};
 pub(super) use pipe::Text;
 
-use self::formats::Kind;
 use self::utf16::Utf16;
 use crate::cli::{Exit, Failure};
 
-/// Python's name for UTF-8, with a mark or without: a text that is taken byte for byte.
+/// Python's name for UTF-8 with an optional byte-order mark. Such input needs no conversion.
 const UTF_8: &str = "utf-8-sig";
-/// Enough to know a text and its encoding.
+/// Enough to detect the encoding of a text.
 const HEAD_BYTES: usize = 16;
-/// Enough to know any other file.
+/// Enough to recognise a binary format.
 const BINARY_HEAD_BYTES: usize = 4096;
+const JQ_NOTE: &str = "\n        (jq 1.6 and older round integers of 16 digits or more)";
 
 /// An open input.
 pub(super) struct Input {
-    pub source: Source,
-    file: File,
-    /// The length of a regular file that was named.
+    pub source: InputSource,
+    pub file: File,
+    /// The length, if the input is a named regular file.
     pub file_bytes: Option<u64>,
-    /// Whether the text is what the file has, byte for byte.
+    /// Whether the file is uncompressed UTF-8, so that text offsets are file offsets.
     pub is_plain: bool,
     reader: Box<dyn Read + Send>,
 }
 
 impl Input {
-    /// Opens a file; `-` is standard input. `command` is what to pipe documents into: `load` or `txn`.
+    /// Opens a file, or stdin for `-`. `command` (`load` or `txn`) appears in advice.
     ///
     /// # Errors
-    /// If it cannot be read, or is no text; the failure names what it is.
+    /// If the input is unreadable or binary. The failure names its format.
     pub fn open(path: &Path, command: &'static str) -> Result<Input, Failure> {
         let is_stdin = path == Path::new("-");
         let name = if is_stdin { "stdin".to_owned() } else { path.display().to_string() };
@@ -79,28 +80,20 @@ impl Input {
             (file, metadata.is_file().then_some(metadata.len()))
         };
         let plain = file.try_clone().map_err(unreadable)?;
-        let (reader, encoding, is_gzip) = text(Box::new(plain)).map_err(|refused| match refused {
-            Refused::Io(error) => unreadable(error),
-            Refused::Kind(kind) => {
-                let why = format!("`calamus {command}` takes JSON as text; nothing was written");
-                let next = Source::new(name.clone(), command).way(&kind.way);
-                let exit = if command == "txn" { Exit::Usage } else { Exit::Failed };
-                Failure::new(format!("{name} is {}", kind.what), why, next).with_exit(exit)
-            }
+        let (reader, encoding, is_gzip) = decode(Box::new(plain)).map_err(unreadable)?.map_err(|format| {
+            let why = format!("`calamus {command}` takes JSON as text; nothing was written");
+            let next = InputSource::new(name.clone(), command).advice(&format.next);
+            let exit = if command == "txn" { Exit::Usage } else { Exit::Failed };
+            Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
         })?;
-        let source = Source { name, command, encoding, is_gzip };
+        let source = InputSource { name, command, encoding, is_gzip };
         Ok(Input { source, file, file_bytes, is_plain: encoding == UTF_8 && !is_gzip, reader })
     }
 
-    /// The file.
-    pub fn file(&self) -> &File {
-        &self.file
-    }
-
-    /// The text from this byte of it on.
+    /// Returns the decoded text, starting at offset `from`.
     pub fn text(mut self, from: u64) -> io::Result<Text> {
         if self.file_bytes.is_none() && from == 0 {
-            return Ok(Text::live(self.reader));
+            return Ok(Text::pipe(self.reader));
         }
         if self.is_plain && from > 0 {
             self.file.seek(SeekFrom::Start(from))?;
@@ -111,28 +104,32 @@ impl Input {
     }
 }
 
-/// What is read, for messages.
+/// Describes the input, for error messages.
 #[derive(Clone, Debug)]
-pub(super) struct Source {
-    /// The file.
+pub(super) struct InputSource {
+    /// The path, or "stdin".
     pub name: String,
-    /// What documents are piped into: `load` or `txn`.
+    /// `load` or `txn`.
     pub command: &'static str,
-    /// Python's name for it.
+    /// Python's name for the encoding.
     encoding: &'static str,
     is_gzip: bool,
 }
 
-impl Source {
-    /// A text in UTF-8.
-    pub fn new(name: String, command: &'static str) -> Source {
-        Source { name, command, encoding: UTF_8, is_gzip: false }
+impl InputSource {
+    /// An uncompressed UTF-8 input.
+    pub fn new(name: String, command: &'static str) -> InputSource {
+        InputSource { name, command, encoding: UTF_8, is_gzip: false }
     }
 
-    /// An advice. One with a command for `FILE` has it with the name, and what its output is piped into.
-    pub fn way(&self, way: &str) -> String {
-        if self.command == "txn" && way.starts_with("make JSON lines") {
-            return "`calamus load` is for tables; `calamus txn --help` shows the form of a transaction".to_owned();
+    /// Completes advice. If it is a command on `FILE`, fills in the file and `ENCODING`, and pipes the output into
+    /// `calamus`.
+    pub fn advice(&self, advice: &str) -> String {
+        if self.command == "txn" && advice.starts_with("make JSON lines") {
+            return "`calamus load` is for tables; `calamus txn --help` shows the format of a transaction".to_owned();
+        }
+        if !advice.contains("FILE") {
+            return advice.to_owned();
         }
         let is_simple = |c: char| c.is_alphanumeric() || matches!(c, '.' | '/' | '_' | '-');
         let file = match self.name.as_str() {
@@ -140,42 +137,22 @@ impl Source {
             name if name.chars().all(is_simple) => name.to_owned(),
             name => format!("'{}'", name.replace('\'', "'\\''")),
         };
-        // Programs take neither as it is; the shell gives them what they take.
+        // The suggested tools read neither gzip nor UTF-16, so the shell converts the file for them.
         let file = if self.is_gzip { format!("<(gzip -dc {file})") } else { file };
         let file = match self.encoding {
-            _ if way.contains("ENCODING") => file,
+            _ if advice.contains("ENCODING") => file,
             "utf-16" => format!("<(iconv -f UTF-16 -t UTF-8 {file})"),
             "utf-16-le" => format!("<(iconv -f UTF-16LE -t UTF-8 {file})"),
             "utf-16-be" => format!("<(iconv -f UTF-16BE -t UTF-8 {file})"),
             _ => file,
         };
-        match way.contains("FILE") {
-            true => {
-                let rounds = if way.contains("jq -c") {
-                    "\n        (jq 1.6 and older round integers of 16 digits or more)"
-                } else {
-                    ""
-                };
-                let way = way.replace("ENCODING", self.encoding).replace("FILE", &file);
-                format!("{way} | calamus {} - ...{rounds}", self.command)
-            }
-            false => way.to_owned(),
-        }
+        let note = if advice.contains("jq -c") { JQ_NOTE } else { "" };
+        let advice = advice.replace("ENCODING", self.encoding).replace("FILE", &file);
+        format!("{advice} | calamus {} - ...{note}", self.command)
     }
 }
 
-enum Refused {
-    Io(io::Error),
-    Kind(Kind),
-}
-
-impl From<io::Error> for Refused {
-    fn from(error: io::Error) -> Refused {
-        Refused::Io(error)
-    }
-}
-
-/// Reads on until there are so many bytes, or a line, or no more: the second line of a pipe may come much later.
+/// Reads up to `bytes` into `head`. Stops after a line, because the next line of a pipe may come much later.
 fn fill(reader: &mut dyn Read, head: &mut Vec<u8>, bytes: usize) -> io::Result<()> {
     while head.len() < bytes && !(head.len() > 4 && head.contains(&b'\n')) {
         let mut more = vec![0; bytes - head.len()];
@@ -189,8 +166,11 @@ fn fill(reader: &mut dyn Read, head: &mut Vec<u8>, bytes: usize) -> io::Result<(
     Ok(())
 }
 
-/// The same as UTF-8; the encoding that it was in, and whether it was compressed.
-fn text(mut reader: Box<dyn Read + Send>) -> Result<(Box<dyn Read + Send>, &'static str, bool), Refused> {
+/// A reader of UTF-8, the original encoding, and whether the input is compressed.
+type Decoded = (Box<dyn Read + Send>, &'static str, bool);
+
+/// Detects gzip and the encoding. The inner error describes an unsupported format.
+fn decode(mut reader: Box<dyn Read + Send>) -> io::Result<Result<Decoded, Diagnosis>> {
     let mut head = Vec::new();
     fill(&mut *reader, &mut head, HEAD_BYTES)?;
     let is_gzip = head.starts_with(b"\x1f\x8b");
@@ -202,28 +182,26 @@ fn text(mut reader: Box<dyn Read + Send>) -> Result<(Box<dyn Read + Send>, &'sta
     if head.contains(&0) || head.starts_with(b"PK") {
         fill(&mut *reader, &mut head, BINARY_HEAD_BYTES)?;
     }
-    if let Some(kind) = formats::binary(&head) {
-        return Err(Refused::Kind(kind));
+    if let Some(format) = formats::binary(&head) {
+        return Ok(Err(format));
     }
-    let refused = |what: &str, way: &str| Err(Refused::Kind(Kind { what: what.to_owned(), way: way.to_owned() }));
+    let refused = |what: &str, advice: &str| Ok(Err(Diagnosis::new(what, advice)));
     let encoding = match head[..head.len().min(4)] {
         [0, 0, 0, 0] => {
-            let way = "write or copy it again: its content was lost, by a crash or a copy that broke off";
-            return refused("nothing but NUL bytes at its beginning", way);
+            let advice = "write or copy it again: a crash or an interrupted copy destroyed its content";
+            return refused("nothing but NUL bytes at its beginning", advice);
         }
         [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] | [b'{' | b'[', 0, 0, 0] | [0, 0, 0, b'{' | b'['] => {
             return refused("in UTF-32", "iconv -f UTF-32 -t UTF-8 FILE");
         }
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "utf-16",
-        // Without a mark: the first characters of JSON are ASCII.
+        // No byte-order mark: rely on JSON starting with ASCII characters.
         [1..=0xff, 0, 1..=0xff, 0] => "utf-16-le",
         [0, 1..=0xff, 0, 1..=0xff] => "utf-16-be",
         _ => UTF_8,
     };
     let is_big_endian = head.starts_with(b"\xfe\xff") || encoding == "utf-16-be";
     let whole = Cursor::new(head).chain(reader);
-    Ok(match encoding.starts_with("utf-16") {
-        true => (Box::new(Utf16::new(whole, is_big_endian)), encoding, is_gzip),
-        false => (Box::new(whole), encoding, is_gzip),
-    })
+    reader = if encoding == UTF_8 { Box::new(whole) } else { Box::new(Utf16::new(whole, is_big_endian)) };
+    Ok(Ok((reader, encoding, is_gzip)))
 }

@@ -1,47 +1,44 @@
-//! A text that may still be written while it is read: one of a pipe or a terminal.
+//! Reads a pipe or terminal on a separate thread, so that the loader can detect idle input and send a partial batch.
 
-use std::io::{self, Read};
+use std::io::{self, Cursor, Read};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// After so long without a byte, what is there is all for now.
-const SILENCE: Duration = Duration::from_millis(200);
+/// The input counts as idle after this long without data.
+const IDLE_AFTER: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What is read.
-pub(in crate::cli::data) enum Text {
-    /// All of it is there.
+/// The decoded input.
+pub enum Text {
+    /// A file, which is never idle.
     Whole(Box<dyn Read + Send>),
-    Live(Live),
-}
-
-/// Read by a thread of its own, so that others can see whether something comes.
-pub(in crate::cli::data) struct Live {
-    chunks: Receiver<io::Result<Vec<u8>>>,
-    chunk: Vec<u8>,
-    given: usize,
-    error: Option<io::Error>,
+    /// The chunks from the reading thread, and the current one. An empty chunk marks the end.
+    Pipe { chunks: Receiver<io::Result<Vec<u8>>>, chunk: io::Result<Cursor<Vec<u8>>> },
 }
 
 impl Text {
-    pub fn live(input: Box<dyn Read + Send>) -> Text {
-        let (give, chunks) = sync_channel(4);
-        thread::spawn(move || pump(input, &give));
-        Text::Live(Live { chunks, chunk: Vec::new(), given: 0, error: None })
+    pub fn pipe(input: Box<dyn Read + Send>) -> Text {
+        let (sender, chunks) = sync_channel(4);
+        thread::spawn(move || pump(input, &sender));
+        Text::Pipe { chunks, chunk: Ok(Cursor::default()) }
     }
 
-    /// Whether nothing comes for now; then some time has passed. Never at the end.
-    pub fn waits(&mut self) -> bool {
-        match self {
-            Text::Whole(_) => false,
-            Text::Live(live) => live.waits(),
+    /// Waits briefly for data, and returns `true` if nothing arrives. An input that has ended is not idle.
+    pub fn is_idle(&mut self) -> bool {
+        let Text::Pipe { chunks, chunk } = self else { return false };
+        if is_consumed(chunk) {
+            match chunks.recv_timeout(IDLE_AFTER) {
+                Ok(next) => *chunk = next.map(Cursor::new),
+                Err(error) => return error == RecvTimeoutError::Timeout,
+            }
         }
+        false
     }
 }
 
-/// Passes on what comes, up to the end or an error.
-fn pump(mut input: Box<dyn Read + Send>, give: &SyncSender<io::Result<Vec<u8>>>) {
+/// Forwards chunks until the input ends or fails.
+fn pump(mut input: Box<dyn Read + Send>, sender: &SyncSender<io::Result<Vec<u8>>>) {
     loop {
         let mut chunk = vec![0; CHUNK_BYTES];
         let read = input.read(&mut chunk);
@@ -53,48 +50,29 @@ fn pump(mut input: Box<dyn Read + Send>, give: &SyncSender<io::Result<Vec<u8>>>)
             chunk.truncate(count);
             chunk
         });
-        if give.send(chunk).is_err() || is_last {
+        if sender.send(chunk).is_err() || is_last {
             return;
         }
     }
 }
 
-impl Live {
-    fn waits(&mut self) -> bool {
-        if self.given < self.chunk.len() || self.error.is_some() {
-            return false;
-        }
-        match self.chunks.recv_timeout(SILENCE) {
-            Ok(Ok(chunk)) => (self.chunk, self.given) = (chunk, 0),
-            Ok(Err(error)) => self.error = Some(error),
-            Err(RecvTimeoutError::Timeout) => return true,
-            Err(RecvTimeoutError::Disconnected) => {}
-        }
-        false
-    }
-}
-
-impl Read for Live {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if let Some(error) = self.error.take() {
-            return Err(error);
-        }
-        if self.given == self.chunk.len() {
-            // A chunk without bytes is the end; after it there are none.
-            (self.chunk, self.given) = (self.chunks.recv().unwrap_or_else(|_| Ok(Vec::new()))?, 0);
-        }
-        let count = into.len().min(self.chunk.len() - self.given);
-        into[..count].copy_from_slice(&self.chunk[self.given..self.given + count]);
-        self.given += count;
-        Ok(count)
-    }
+fn is_consumed(chunk: &io::Result<Cursor<Vec<u8>>>) -> bool {
+    chunk.as_ref().is_ok_and(|chunk| chunk.position() == chunk.get_ref().len() as u64)
 }
 
 impl Read for Text {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Text::Whole(text) => text.read(into),
-            Text::Live(live) => live.read(into),
+            Text::Pipe { chunks, chunk } => {
+                if is_consumed(chunk) {
+                    *chunk = chunks.recv().unwrap_or(Ok(Vec::new())).map(Cursor::new);
+                }
+                match chunk {
+                    Ok(chunk) => chunk.read(into),
+                    Err(_) => std::mem::replace(chunk, Ok(Cursor::default())).map(|_| 0),
+                }
+            }
         }
     }
 }

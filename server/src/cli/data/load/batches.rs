@@ -1,13 +1,12 @@
-//! Cuts the documents of a file into batches, streaming: one batch is held, never the file.
+//! Groups the documents of the input into batches, holding one batch in memory at a time.
 
 use bytes::Bytes;
 
-use super::Stopped;
 use super::document::Form;
-use super::keys::{Keys, Last};
-use crate::cli::data::input::{BadText, Documents, Place, Source};
+use super::keys::{Keys, LastSeen};
+use crate::cli::data::input::{Diagnosis, Documents, InputError, TextOffset};
 
-/// When a batch is full.
+/// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub documents: usize,
@@ -16,21 +15,21 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// At most half of the largest value: a frame of 4 MiB is as good as a larger one, and a transaction stays far from its
-    /// limit. With many clients less, so that what is under way takes some 256 MiB of memory at most.
+    /// Batches take at most 4 MiB: larger frames are no faster, and this is far below the transaction limit. With many
+    /// clients they are smaller, so that the queued and in-flight batches take at most about 256 MiB.
     pub fn new(documents: u32, clients: u32) -> Limits {
         let bytes = ((128 << 20) / clients as usize).min(4 << 20);
         Limits { documents: documents as usize, bytes }
     }
 }
 
-/// What is put.
+/// A key and value to write.
 #[derive(Debug)]
 pub(super) struct Document {
     pub key: Bytes,
     pub value: Bytes,
     pub line: u64,
-    /// The line of the document before it that has the same key, if that is known.
+    /// The line of the previous document with the same key, if known.
     pub earlier_line: Option<u64>,
 }
 
@@ -39,94 +38,66 @@ pub(super) struct Document {
 pub(super) struct Batch {
     /// Counts from 0 in this run.
     pub number: u64,
-    /// All batches below this number are to be acknowledged before it is sent: one of them has a key of this one.
+    /// All batches below this number must be acknowledged before this one is sent, because they share a key with it.
     pub after: u64,
-    /// Where the text is left after it.
-    pub end: Place,
+    /// The point in the input after this batch.
+    pub end: TextOffset,
     pub documents: Vec<Document>,
     pub bytes: u64,
 }
 
-/// The batches of a text.
+/// Produces the batches of an input.
 pub(super) struct Batches {
     documents: Documents,
-    source: Source,
     form: Form,
     limits: Limits,
     keys: Keys,
     number: u64,
-    /// The document that did not fit into the batch before, and the place after it.
-    kept: Option<(Document, Place)>,
+    /// A document that did not fit into the previous batch, and the point after it.
+    kept: Option<(Document, TextOffset)>,
     ended: bool,
-    /// Documents that end by this byte are loaded already.
+    /// An earlier run loaded the documents up to this offset. They are skipped, but their keys are recorded.
     loaded: u64,
 }
 
 impl Batches {
-    pub fn new(documents: Documents, source: Source, form: Form, limits: Limits, keys: Keys) -> Batches {
-        assert!(limits.documents > 0, "a batch of no documents never ends");
-        Batches { documents, source, form, limits, keys, number: 0, kept: None, ended: false, loaded: 0 }
+    pub fn new(documents: Documents, form: Form, limits: Limits, keys: Keys, loaded: u64) -> Batches {
+        assert!(limits.documents > 0, "a batch must hold at least one document");
+        Batches { documents, form, limits, keys, number: 0, kept: None, ended: false, loaded }
     }
 
-    /// The same without the documents that end by this byte. Only their keys are noted.
-    pub fn after(self, loaded: u64) -> Batches {
-        Batches { loaded, ..self }
-    }
-
-    /// Whether there was nothing but blanks.
+    /// Whether the input had only whitespace.
     pub fn is_empty(&self) -> bool {
         self.documents.is_empty
     }
 
-    fn document(&mut self) -> Result<Option<(Document, Place)>, Stopped> {
+    fn document(&mut self) -> Result<Option<(Document, TextOffset)>, InputError> {
         if let Some(kept) = self.kept.take() {
             return Ok(Some(kept));
         }
         let Some(found) = self.documents.next(self.form.field())? else { return Ok(None) };
         let line = found.line;
         let place = self.documents.place();
-        let unfit = |(what, next): (String, String)| {
-            // The advice is for one document.
+        let invalid = |Diagnosis { what, next }| {
+            // The suggested filter applies to one document, so map it over the array.
             let next = if place.in_array { next.replace("jq -c '", "jq -c '.[] | ") } else { next };
-            Stopped::Line { line, what, next: self.source.way(&next) }
+            InputError::Line { line, what, next: self.documents.source.advice(&next) }
         };
-        let (key, value) = self.form.entry(found).map_err(unfit)?;
+        let (key, value) = self.form.entry(found).map_err(invalid)?;
         Ok(Some((Document { key, value, line, earlier_line: None }, place)))
     }
-}
-
-impl From<BadText> for Stopped {
-    fn from(bad: BadText) -> Stopped {
-        match bad {
-            BadText::Line { line, what, next } => Stopped::Line { line, what, next },
-            BadText::Io { line, error } => Stopped::Read { line, error },
-        }
-    }
-}
-
-impl Iterator for Batches {
-    type Item = Result<Batch, Stopped>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
-            return None;
-        }
-        let mut batch = Batch { number: self.number, after: 0, end: Place::default(), documents: Vec::new(), bytes: 0 };
-        while batch.documents.len() < self.limits.documents {
-            // What came by a pipe is loaded when nothing follows for now.
-            if !batch.documents.is_empty() && self.documents.waits() {
+    /// Returns the next batch, or `None` at the end. After an error, the caller must stop.
+    pub fn next_batch(&mut self) -> Result<Option<Batch>, InputError> {
+        let mut batch =
+            Batch { number: self.number, after: 0, end: TextOffset::default(), documents: Vec::new(), bytes: 0 };
+        while !self.ended && batch.documents.len() < self.limits.documents {
+            // Send a partial batch when a pipe goes idle.
+            if !batch.documents.is_empty() && self.documents.is_idle() {
                 break;
             }
-            let (mut document, place) = match self.document() {
-                Ok(Some(next)) => next,
-                Ok(None) => {
-                    self.ended = true;
-                    break;
-                }
-                Err(stopped) => {
-                    self.ended = true;
-                    return Some(Err(stopped));
-                }
+            let Some((mut document, place)) = self.document()? else {
+                self.ended = true;
+                break;
             };
             if place.offset <= self.loaded {
                 self.keys.note_loaded(&document.key, document.line);
@@ -137,10 +108,10 @@ impl Iterator for Batches {
                 self.kept = Some((document, place));
                 break;
             }
-            let here = Last { line: document.line, batch: batch.number };
+            let here = LastSeen { line: document.line, batch: batch.number };
             if let Some(earlier) = self.keys.note(&document.key, here) {
                 document.earlier_line = Some(earlier.line);
-                // Within a batch, documents are put in their order.
+                // Within a batch, the puts already run in order.
                 if earlier.batch != batch.number {
                     batch.after = batch.after.max(earlier.batch + 1);
                 }
@@ -149,11 +120,8 @@ impl Iterator for Batches {
             batch.bytes += size;
             batch.documents.push(document);
         }
-        if batch.documents.is_empty() {
-            return None;
-        }
         self.number += 1;
-        Some(Ok(batch))
+        Ok((!batch.documents.is_empty()).then_some(batch))
     }
 }
 
@@ -164,15 +132,16 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::cli::data::input::Text;
+    use crate::cli::data::input::{InputSource, Text};
 
     fn cut(text: &[u8], documents: usize, bytes: usize) -> Vec<Batch> {
-        let source = Source::new("in".to_owned(), "load");
+        let source = InputSource::new("in".to_owned(), "load");
         let text = Text::Whole(Box::new(Cursor::new(text.to_owned())));
-        let documents_in = Documents::new(text, source.clone(), Place::default(), 1 << 20);
+        let documents_in = Documents::new(text, source, TextOffset::default(), 1 << 20);
         let form = Form::Documents { key: "id".to_owned() };
         let keys = Keys::new(watch::channel(0).1);
-        Batches::new(documents_in, source, form, Limits { documents, bytes }, keys).map(Result::unwrap).collect()
+        let mut batches = Batches::new(documents_in, form, Limits { documents, bytes }, keys, 0);
+        std::iter::from_fn(|| batches.next_batch().unwrap()).collect()
     }
 
     #[test]
@@ -190,6 +159,6 @@ mod tests {
         assert_eq!(batches.iter().map(|batch| batch.documents.len()).collect::<Vec<_>>(), [2, 2, 2, 1]);
         assert_eq!(batches.iter().map(|batch| batch.end.offset).collect::<Vec<_>>(), [22, 44, 66, 77]);
         assert_eq!(batches.iter().map(|batch| batch.after).collect::<Vec<_>>(), [0, 1, 2, 3], "each has the same key");
-        assert_eq!(cut(&line.repeat(2), 100, 1).len(), 2, "a document larger than the limit goes alone");
+        assert_eq!(cut(&line.repeat(2), 100, 1).len(), 2, "a document larger than the limit gets its own batch");
     }
 }

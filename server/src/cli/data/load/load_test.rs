@@ -1,4 +1,4 @@
-//! Files as people, Windows, spreadsheets and other languages save them, through `load` and `txn`.
+//! `load` and `txn` with files as people, Windows, spreadsheets and other languages save them.
 
 use std::fmt::Write;
 use std::fs;
@@ -20,7 +20,7 @@ fn gzip(text: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Loads a file into a tree of its own; what the tree holds then, and what was said if it failed.
+/// Loads a file into an empty tree. Returns the tree's entries, and the error message if the load failed.
 async fn load(fake: &Fake, content: &[u8], more: &[&str]) -> (Vec<(String, String)>, Option<String>) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cities.json");
@@ -28,14 +28,14 @@ async fn load(fake: &Fake, content: &[u8], more: &[&str]) -> (Vec<(String, Strin
     fake.state.lock().unwrap().map.clear();
     let line = ["load", file.to_str().unwrap(), "--tree", "t"];
     let more = if more.is_empty() { &["--key", "id"][..] } else { more };
-    let said = run(fake, &[&line, more].concat()).await.err().map(|failure| failure.to_string());
+    let message = run(fake, &[&line, more].concat()).await.err().map(|failure| failure.to_string());
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let state = fake.state.lock().unwrap();
-    (state.map.iter().map(|((_, key), (value, _))| (text(key), text(value))).collect(), said)
+    (state.map.iter().map(|((_, key), (value, _))| (text(key), text(value))).collect(), message)
 }
 
 #[tokio::test]
-async fn every_way_to_save_the_same_documents_loads_them() {
+async fn all_encodings_and_layouts_load_the_same_documents() {
     let fake = Fake::start().await;
     let (first, second) = LINES.trim_end().split_once('\n').unwrap();
     let expected = vec![("184467440737095516160".to_owned(), second.to_owned()), ("a".to_owned(), first.to_owned())];
@@ -78,13 +78,13 @@ async fn every_way_to_save_the_same_documents_loads_them() {
     }
 }
 
-/// How many line numbers a message has.
-fn lines_named(said: &str) -> usize {
-    said.split("line ").skip(1).filter(|after| after.starts_with(|c: char| c.is_ascii_digit())).count()
+/// Counts the line numbers in a message.
+fn lines_named(message: &str) -> usize {
+    message.split("line ").skip(1).filter(|after| after.starts_with(|c: char| c.is_ascii_digit())).count()
 }
 
 #[tokio::test]
-async fn what_is_no_document_is_named_with_one_line_and_one_cause_and_nothing_is_written() {
+async fn invalid_input_reports_one_line_and_one_cause_and_writes_nothing() {
     let fake = Fake::start().await;
     let cp1252 = |text: &str| text.chars().map(|c| u8::try_from(c).unwrap()).collect::<Vec<u8>>();
     let second = |line: &str| format!("{{\"id\":1}}\n{line}\n{{\"id\":3}}\n").into_bytes();
@@ -102,7 +102,7 @@ async fn what_is_no_document_is_named_with_one_line_and_one_cause_and_nothing_is
         (second("{\"id\":2,\"n\":True}"), "line 2", "Python's True"),
         (second("{id:2}"), "line 2", "the name id without quotes"),
         (second("{\"id\":2,\"n\":yes}"), "line 2", "the text yes without quotes"),
-        (second("{\"id\":2,\"n\":007}"), "line 2", "`007`, which is no number"),
+        (second("{\"id\":2,\"n\":007}"), "line 2", "`007`, which is not a JSON number"),
         (second("{\"id\":2,\"n\":1,5}"), "line 2", "`5` where the name of a field belongs"),
         (second("{\"id\":2,\"n\":\"a}"), "line 2", "does not end on its line"),
         (second("{\"id\":2,\"n\":\"C:\\Users\"}"), "line 2", "backslash"),
@@ -111,8 +111,8 @@ async fn what_is_no_document_is_named_with_one_line_and_one_cause_and_nothing_is
         (second("{\"id\":2"), "line 2", "`}` is missing"),
         (second("{\"id\" 2}"), "line 2", "`:` is missing"),
         (second("{\"id\":2,\u{a0}\"n\":1}"), "line 2", "no-break space"),
-        (second("{\\\"id\\\":2}"), "line 2", "JSON within a text"),
-        (second("\"{\\\"id\\\":2}\""), "line 2", "a text that holds JSON"),
+        (second("{\\\"id\\\":2}"), "line 2", "JSON within a string"),
+        (second("\"{\\\"id\\\":2}\""), "line 2", "a string that holds JSON"),
         (second("7"), "line 2", "a number where a document"),
         (second("[[{\"id\":2}]]"), "line 2", "an array within an array"),
         (second("...and more"), "line 2", "an ellipsis"),
@@ -156,17 +156,26 @@ async fn what_is_no_document_is_named_with_one_line_and_one_cause_and_nothing_is
     ];
     for (content, line, cause) in files {
         let shown = String::from_utf8_lossy(&content[..content.len().min(60)]).into_owned();
-        let (held, said) = load(&fake, &content, &[]).await;
-        let said = said.unwrap_or_else(|| panic!("{shown:?} is taken"));
-        assert!(said.contains(line) && said.contains(cause) && lines_named(&said) == 1, "{shown:?}: {said}");
-        assert!(said.contains("next:") && said.contains("nothing was written") && held.is_empty(), "{shown:?}: {said}");
+        let (held, message) = load(&fake, &content, &[]).await;
+        let message = message.unwrap_or_else(|| panic!("{shown:?} was accepted"));
+        assert!(
+            message.contains(line) && message.contains(cause) && lines_named(&message) == 1,
+            "{shown:?}: {message}"
+        );
+        assert!(
+            message.contains("next:") && message.contains("nothing was written") && held.is_empty(),
+            "{shown:?}: {message}"
+        );
     }
     assert_eq!(fake.state.lock().unwrap().sessions, 0, "no session was opened either");
     for (content, what) in
         [(&b"SQLite format 3\0..."[..], "SQLite"), (b"PK\x03\x04....xl/workbook.xml", "Excel"), (&[0; 99], "NUL")]
     {
-        let (_, said) = load(&fake, content, &[]).await;
-        assert!(said.as_ref().is_some_and(|said| said.contains(what) && said.contains("next:")), "{said:?}");
+        let (_, message) = load(&fake, content, &[]).await;
+        assert!(
+            message.as_ref().is_some_and(|message| message.contains(what) && message.contains("next:")),
+            "{message:?}"
+        );
     }
 }
 
@@ -181,19 +190,19 @@ async fn the_last_line_of_a_key_wins_however_many_clients_send() {
         writeln!(text, "{{\"id\":{n},\"state\":\"new\"}}").unwrap();
     }
     fake.state.lock().unwrap().slow_above = Some(2500);
-    let (held, said) = load(&fake, text.as_bytes(), &["--key", "id", "--batch", "10", "--clients", "16"]).await;
-    assert_eq!((held.len(), said), (100, None));
+    let (held, message) = load(&fake, text.as_bytes(), &["--key", "id", "--batch", "10", "--clients", "16"]).await;
+    assert_eq!((held.len(), message), (100, None));
     assert!(held.iter().all(|(_, value)| value.contains("new")), "{held:?}");
 }
 
 #[tokio::test]
-async fn what_comes_by_a_pipe_is_loaded_while_the_pipe_is_open() {
+async fn piped_documents_are_loaded_while_the_pipe_is_open() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     let for_us = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, for_us, 0).unwrap();
-    let (go_on, next) = std::sync::mpsc::channel();
+    let (proceed, next) = std::sync::mpsc::channel();
     let to_pipe = pipe.clone();
     let writer = std::thread::spawn(move || {
         let mut pipe = fs::OpenOptions::new().write(true).open(to_pipe).unwrap();
@@ -205,7 +214,7 @@ async fn what_comes_by_a_pipe_is_loaded_while_the_pipe_is_open() {
     let line = ["load", pipe.to_str().unwrap(), "--tree", "t", "--key", "id"];
     let first = async {
         fake.answered.notified().await;
-        go_on.send(()).unwrap();
+        proceed.send(()).unwrap();
     };
     let (ended, ()) = tokio::join!(run(&fake, &line), first);
     assert_eq!(ended.unwrap(), Exit::Done);
@@ -217,15 +226,15 @@ async fn what_comes_by_a_pipe_is_loaded_while_the_pipe_is_open() {
 async fn entries_come_back_byte_for_byte() {
     let fake = Fake::start().await;
     let lines = "{\"key\":\"a\",\"key_hex\":\"61\",\"value\":null,\"value_hex\":\"00ff\",\"version\":7}\n{\"key\":\"b\",\"value\":\"x\"}\n";
-    let (held, said) = load(&fake, lines.as_bytes(), &["--entries"]).await;
-    assert_eq!((held.len(), said), (2, None));
+    let (held, message) = load(&fake, lines.as_bytes(), &["--entries"]).await;
+    assert_eq!((held.len(), message), (2, None));
     let state = fake.state.lock().unwrap();
     let values: Vec<&[u8]> = state.map.values().map(|(value, _)| &value[..]).collect();
     assert_eq!(values, [&b"\0\xff"[..], b"x"]);
 }
 
 #[tokio::test]
-async fn a_transaction_may_be_saved_in_every_way_too() {
+async fn txn_accepts_the_same_encodings() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("txn.json");
@@ -276,7 +285,7 @@ fn integers_as_keys_and_values_of_a_transaction_keep_their_digits() {
 }
 
 #[tokio::test]
-async fn what_office_programs_and_mixed_encodings_make_is_named() {
+async fn office_files_and_mixed_encodings_are_recognised() {
     let fake = Fake::start().await;
     let mixed = [utf16("\u{feff}{\"id\":1}\r\n", false), b"{\"id\":2}\r\n".to_vec()].concat();
     for (file, named) in [
@@ -285,7 +294,7 @@ async fn what_office_programs_and_mixed_encodings_make_is_named() {
         (&mixed, "appended"),
         (b"id\n1\n2\n", "one column"),
     ] {
-        let said = load(&fake, file, &[]).await.1.unwrap();
-        assert!(said.contains(named), "{said}");
+        let message = load(&fake, file, &[]).await.1.unwrap();
+        assert!(message.contains(named), "{message}");
     }
 }

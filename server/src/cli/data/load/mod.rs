@@ -1,11 +1,11 @@
 //! `calamus load FILE --tree T --key FIELD`
 //!
-//! Each document's bytes become the value, a field of it the key. Documents go in batches, one transaction each; several clients
-//! send at once. Contract:
-//! - Every document of a batch is looked at before any of it is sent; a bad line is named and ends the load before its batch.
-//! - A batch is sent until it is committed. Each runs once, in a session, however often it is sent.
-//! - Of documents that share a key the last one of the file remains, and all are counted: see `send`.
-//! - The position file says up to where *all* batches are acknowledged, never further.
+//! Each document becomes a value, and one of its fields becomes the key. Several workers send batches of documents
+//! concurrently, one transaction per batch. Guarantees:
+//! - A batch is validated before it is sent. A bad line ends the load before its batch, and the error names the line.
+//! - A batch is retried until it commits. A session ensures that it runs only once.
+//! - If documents share a key, the last one in the file wins, and the duplicates are counted: see `send`.
+//! - The position file advances only over batches that are *all* acknowledged.
 
 mod batches;
 mod document;
@@ -18,7 +18,7 @@ mod summary;
 
 use std::fs::OpenOptions;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use calamus_client::{Client, Outcome, TxnError};
 use clap::Args;
@@ -29,44 +29,46 @@ use self::document::Form;
 use self::keys::Keys;
 use self::position::{Position, PrefixHash};
 use self::summary::Summary;
-use super::input::{Documents, Input, Place};
+use super::input::{Documents, Input, InputError, TextOffset};
 use super::{DataArgs, next_step};
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure};
 
-/// A load that continues reads up to so much of what is loaded again, to know its keys.
-const READ_AGAIN_BYTES: u64 = 256 << 20;
+/// A resumed load rereads the part that is already loaded, to detect duplicate keys, unless that part is larger than
+/// this.
+const MAX_REREAD_BYTES: u64 = 256 << 20;
 
 /// Options of `load`.
 #[derive(Clone, Debug, Args)]
 pub struct LoadArgs {
-    /// The file: JSON lines, an array, or documents over several lines; UTF-8 or UTF-16, gzip too. `-` (or nothing) is stdin.
+    /// The input: JSON lines, an array, or multi-line documents; UTF-8 or UTF-16, optionally gzipped. `-` (the default)
+    /// is stdin.
     #[arg(default_value = "-")]
     file: PathBuf,
     #[arg(hide = true)]
     more: Vec<PathBuf>,
-    /// The tree that the documents go into.
+    /// The tree to load the documents into.
     #[arg(long)]
     tree: String,
-    /// The field of each document that is its key: a string or an integer.
+    /// The field to use as each document's key. It must be a string or an integer.
     #[arg(long, value_name = "FIELD", required_unless_present = "entries")]
     key: Option<String>,
-    /// The lines are entries as `scan --json` prints them: any keys and values come back, byte for byte.
+    /// Load the output of `scan --json`, restoring arbitrary keys and values byte for byte.
     #[arg(long, conflicts_with = "key")]
     entries: bool,
-    /// Documents in one transaction (fewer if they are large).
+    /// Documents per transaction (fewer if they are large).
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     batch: u32,
-    /// Transactions under way at once.
+    /// The number of concurrent transactions.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: u32,
-    /// Remember in this file how far the load came; if the file is there, go on from there.
+    /// Record the progress in this file. If the file exists, resume from it.
     #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
-    /// Append the key of each acknowledged document to this file, one a line (escaped as by `scan`).
+    /// Append the key of each acknowledged document to this file, one per line, escaped as by `scan`.
     #[arg(long, value_name = "FILE")]
     acknowledged: Option<PathBuf>,
-    /// How long one batch may go without being committed before the load gives up, in seconds.
+    /// Give up if a batch has not committed after this time.
     #[arg(long, default_value_t = 120.0, value_parser = super::seconds, value_name = "SECONDS")]
     give_up: f64,
     #[command(flatten)]
@@ -75,30 +77,19 @@ pub struct LoadArgs {
 
 /// Why a load ended early.
 #[derive(Debug)]
-pub(super) enum Stopped {
-    /// A line is bad.
-    Line { line: u64, what: String, next: String },
+pub(super) enum LoadError {
+    /// The input is invalid or unreadable.
+    Input(InputError),
     /// A batch could not be committed, or its outcome could not be resolved.
     Batch { first_line: u64, last_line: u64, error: TxnError },
-    /// The input cannot be read from this line on.
-    Read { line: u64, error: io::Error },
-    /// A file of ours could not be written.
+    /// Writing the position file or the file of acknowledged keys failed.
     Io { doing: String, error: io::Error },
-}
-
-impl LoadArgs {
-    fn form(&self) -> Form {
-        match &self.key {
-            Some(key) => Form::Documents { key: key.clone() },
-            None => Form::Entries,
-        }
-    }
 }
 
 pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
     if !args.more.is_empty() {
         let why = "one load reads one input";
-        let next = "put them together: cat FILES | calamus load - ... (zcat -f FILES if some are compressed)";
+        let next = "concatenate them: cat FILES | calamus load - ... (zcat -f FILES if some are compressed)";
         let what = format!("{} files are named", args.more.len() + 1);
         return Err(Failure::new(what, why, next).with_exit(Exit::Usage));
     }
@@ -108,44 +99,41 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
         let next = "save the documents to a file, and load that; or leave --position out";
         return Err(Failure::new("--position needs a regular file", why, next).with_exit(Exit::Usage));
     }
-    let client = args.data.connect().await?;
-    load(&client, &args, input).await
+    let client = &args.data.connect().await?;
+    load(client, &args, input).await
 }
 
-pub(super) async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Failure> {
+async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Failure> {
     let position = position(client, args, &input)?;
-    let acknowledged =
-        match &args.acknowledged {
-            None => None,
-            Some(path) => Some(OpenOptions::new().append(true).create(true).open(path).map_err(|error| {
-                Failure::new(format!("cannot append to {}", path.display()), error, "check the path")
-            })?),
-        };
-    let bar = progress(args, &input, &position);
-    let plain = match args.position.is_some() && input.is_plain {
-        true => Some(PrefixHash::new(input.file()).map_err(|error| unreadable(args, &error))?),
-        false => None,
+    let append = |path: &PathBuf| {
+        let file = OpenOptions::new().append(true).create(true).open(path);
+        file.map_err(|error| Failure::new(format!("cannot append to {}", path.display()), error, "check the path"))
     };
+    let acknowledged = args.acknowledged.as_ref().map(append).transpose()?;
+    let bar = progress(args, &input, &position);
+    let plain = (args.position.is_some() && input.is_plain).then(|| PrefixHash::new(&input.file));
+    let plain = plain.transpose().map_err(|error| unreadable(args, &error))?;
     let sender = send::Sender { client, args, acknowledged, plain, bar: bar.clone() };
-    let (form, source, loaded) = (args.form(), input.source.clone(), position.offset);
-    let place = if loaded <= READ_AGAIN_BYTES { Place::default() } else { position.place() };
+    let form = args.key.clone().map_or(Form::Entries, |key| Form::Documents { key });
+    let (source, loaded) = (input.source.clone(), position.offset);
+    let place = if loaded <= MAX_REREAD_BYTES { TextOffset::default() } else { position.place() };
     let text = input.text(place.offset).map_err(|error| unreadable(args, &error))?;
-    let documents = Documents::new(text, source.clone(), place, form.most_bytes());
+    let documents = Documents::new(text, source.clone(), place, form.max_bytes());
     let limits = Limits::new(args.batch, args.clients);
-    let batches = |keys: Keys| Batches::new(documents, source, form, limits, keys).after(loaded);
+    let batches = |keys: Keys| Batches::new(documents, form, limits, keys, loaded);
     let (summary, stopped) = sender.send_all(batches, position).await;
     bar.finish_and_clear();
-    finish(args, &summary, stopped)
+    finish(args, &source.name, &summary, stopped)
 }
 
-/// Where to begin.
+/// Returns the position at which the load starts.
 fn position(client: &Client, args: &LoadArgs, input: &Input) -> Result<Position, Failure> {
     let Some(path) = &args.position else { return Ok(Position::default()) };
     let key = args.key.as_deref().unwrap_or("--entries");
-    let begin = Position::of(input.file(), &args.tree, key, &client.topology().cluster_id);
+    let begin = Position::of(&input.file, &args.tree, key, &client.topology().cluster_id);
     let begin = begin.map_err(|error| unreadable(args, &error))?;
-    Position::resume(path, begin, input.file(), input.is_plain).map_err(|why| {
-        let what = format!("cannot go on from position file {}", path.display());
+    Position::resume(path, begin, &input.file, input.is_plain).map_err(|why| {
+        let what = format!("cannot resume from position file {}", path.display());
         Failure::new(what, why, "remove that file to load everything from the first line")
     })
 }
@@ -158,58 +146,59 @@ fn progress(args: &LoadArgs, input: &Input, position: &Position) -> ProgressBar 
     if args.data.json() {
         return ProgressBar::hidden();
     }
-    // Drawn on stderr, and not at all where that is no terminal.
+    // The bar is drawn on stderr, and only on a terminal.
     let (bar, style) = match input.file_bytes.filter(|_| input.is_plain) {
-        Some(bytes) => (ProgressBar::new(bytes), "{bar:32} {bytes}/{total_bytes}  {msg}  {elapsed} gone, {eta} to go"),
-        None => (ProgressBar::no_length(), "{bytes}  {msg}  {elapsed} gone"),
+        Some(bytes) => {
+            (ProgressBar::new(bytes), "{bar:32} {bytes}/{total_bytes}  {msg}  {elapsed} elapsed, {eta} left")
+        }
+        None => (ProgressBar::no_length(), "{bytes}  {msg}  {elapsed} elapsed"),
     };
-    let bar = bar.with_style(ProgressStyle::with_template(style).expect("the template is right"));
+    let bar = bar.with_style(ProgressStyle::with_template(style).expect("the template is valid"));
     bar.set_position(position.offset);
     bar
 }
 
-/// Says what was done, and why it ended if that was early.
-fn finish(args: &LoadArgs, summary: &Summary, stopped: Option<Stopped>) -> Result<Exit, Failure> {
-    let file = if args.file == Path::new("-") { "stdin".to_owned() } else { args.file.display().to_string() };
+/// Prints the summary, or returns the reason why the load ended early.
+fn finish(args: &LoadArgs, file: &str, summary: &Summary, stopped: Option<LoadError>) -> Result<Exit, Failure> {
     let Some(stopped) = stopped else {
-        let text = if args.data.json() { format!("{}\n", summary.json()) } else { summary.text(&file) };
+        let text = if args.data.json() { format!("{}\n", summary.json()) } else { summary.text(file) };
         return print(text.as_bytes(), Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown));
     };
     if !args.data.json() {
-        // The failure is the answer, whether stdout takes this or not.
+        // The failure matters more than an error on stdout.
         let _ = print(summary.same_key_text(), Exit::Done);
     }
     let so_far = format!("{} documents are acknowledged", summary.documents);
     let again = match args.position.is_some() {
-        true => "run the same command to go on where it stopped",
-        false => "run it again: documents that are there are put again, which does no harm",
+        true => "run the same command to resume where it stopped",
+        false => "run it again: loading a document twice is harmless",
     };
     let mut document = summary.json();
     let (word, failure) = match stopped {
-        Stopped::Line { line, what, next } => {
+        LoadError::Input(InputError::Line { line, what, next }) => {
             let why = match summary.documents {
                 0 => "nothing was written".to_owned(),
-                count => format!("{count} documents before it are loaded, nothing of its own batch or after it"),
+                count => format!("{count} documents before it are loaded, but none from its batch or later"),
             };
             document["line"] = line.into();
             let next = if summary.documents == 0 { next } else { format!("{next}\n        then {again}") };
             ("bad_line", Failure::new(format!("{file}, line {line}: {what}"), why, next))
         }
-        Stopped::Batch { first_line, last_line, error } => {
+        LoadError::Batch { first_line, last_line, error } => {
             let unknown = error.outcome() == Outcome::Unknown;
             let what = format!("{file}, lines {first_line} to {last_line}: {error}");
             let first = match next_step(&error.failure().reason) {
-                "" => "see to the cause",
+                "" => "fix the cause",
                 step => step,
             };
             let failure = Failure::new(what, so_far, format!("{first}; then {again}"));
             if unknown { ("unknown", failure.with_exit(Exit::Unknown)) } else { ("not_committed", failure) }
         }
-        Stopped::Read { line, error } => {
+        LoadError::Input(InputError::Io { line, error }) => {
             let next = format!("write or copy the file again: it may be cut off or damaged; then {again}");
             ("io", Failure::new(format!("{file}: cannot read line {line}; {so_far}"), error, next))
         }
-        Stopped::Io { doing, error } => {
+        LoadError::Io { doing, error } => {
             ("io", Failure::new(format!("{file}: cannot {doing}"), error, format!("{so_far}; {again}")))
         }
     };

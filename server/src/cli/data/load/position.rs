@@ -1,4 +1,4 @@
-//! How far a load came, in a file that is replaced as a whole.
+//! The position file, which records the progress of a load.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,14 +8,15 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::cli::data::input::Place;
+use crate::cli::data::input::TextOffset;
+use crate::cli::data::replace_file;
 
-/// The version of the file's form.
+/// The version of the file format.
 const FORMAT: u32 = 1;
-/// So much of the input's beginning is hashed.
+/// The length of the prefix that identifies an input.
 const HASHED_BYTES: u64 = 64 << 10;
 
-/// Everything before `offset` is acknowledged. The rest says of which load this is true.
+/// Everything before `offset` is acknowledged. The other fields identify the load.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     format: u32,
@@ -25,19 +26,19 @@ pub(super) struct Position {
     tree: String,
     key: String,
     cluster_id: String,
-    /// The byte of the text at which the first document begins that is not known to be acknowledged.
+    /// The offset in the decoded text at which loading resumes.
     pub offset: u64,
-    /// How many lines are before it.
+    /// The number of lines before `offset`.
     pub lines: u64,
-    /// It is within an array.
+    /// Whether `offset` is inside an array.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     in_array: bool,
-    /// XXH3-128 of all bytes before `offset`. With it, the input may be mended or grow after that byte.
+    /// XXH3-128 of all bytes before `offset`. It allows the user to fix or extend the input after that offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     acknowledged_hash: Option<String>,
 }
 
-/// Up to 64 KiB from this byte on.
+/// Reads `from..to`, but at most 64 KiB.
 fn piece(input: &File, from: u64, to: u64) -> io::Result<Vec<u8>> {
     let length = usize::try_from((to - from).min(HASHED_BYTES)).expect("64 KiB at most");
     let mut bytes = vec![0; length];
@@ -45,7 +46,7 @@ fn piece(input: &File, from: u64, to: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A running hash of an input's beginning, so that each byte is read for it once.
+/// An incremental hash of the input's prefix, which reads each byte once.
 pub(super) struct PrefixHash {
     input: File,
     hasher: Xxh3,
@@ -69,7 +70,7 @@ impl PrefixHash {
 }
 
 impl Position {
-    /// The beginning of a load of this file.
+    /// The initial position for loading this input.
     pub fn of(input: &File, tree: &str, key: &str, cluster_id: &str) -> io::Result<Position> {
         let file_bytes = input.metadata()?.len();
         let beginning_hash = format!("{:016x}", fnv1a(&piece(input, 0, file_bytes)?));
@@ -77,16 +78,17 @@ impl Position {
         Ok(Position { format: FORMAT, file_bytes, beginning_hash, tree, key, cluster_id, ..Position::default() })
     }
 
-    pub fn place(&self) -> Place {
-        Place { offset: self.offset, lines: self.lines, in_array: self.in_array }
+    pub fn place(&self) -> TextOffset {
+        TextOffset { offset: self.offset, lines: self.lines, in_array: self.in_array }
     }
 
-    pub fn move_to(&mut self, Place { offset, lines, in_array }: Place) {
+    pub fn move_to(&mut self, TextOffset { offset, lines, in_array }: TextOffset) {
         (self.offset, self.lines, self.in_array) = (offset, lines, in_array);
     }
 
-    /// The position in this file, if it is of the load that `begin` begins; `begin` if there is no file. An input that changed is
-    /// taken if what is acknowledged of it did not, and if its bytes are its text (`is_plain`).
+    /// Reads the saved position and checks that it belongs to the same load as `begin`. Returns `begin` if there is no
+    /// file. A changed input is accepted if it is uncompressed UTF-8 (`is_plain`) and its acknowledged part is
+    /// unchanged.
     pub fn resume(path: &Path, begin: Position, input: &File, is_plain: bool) -> Result<Position, String> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -113,7 +115,7 @@ impl Position {
                 PrefixHash::new(input).and_then(|mut hash| hash.up_to(found.offset)).map_err(|e| e.to_string())?;
             if now != *then {
                 return Err(format!(
-                    "the first {} lines of the input, which are loaded, have changed since",
+                    "the first {} lines of the input have changed since they were loaded",
                     found.lines
                 ));
             }
@@ -125,25 +127,19 @@ impl Position {
         Ok(Position { file_bytes: begin.file_bytes, beginning_hash: begin.beginning_hash, ..found })
     }
 
-    /// Replaces the file: written beside, synced, renamed. `plain`: the input, if its bytes are its text.
+    /// Replaces the file atomically. `plain` hashes the input, if that is uncompressed UTF-8.
     pub fn save(&self, path: &Path, mut plain: Option<&mut PrefixHash>) -> io::Result<()> {
         let acknowledged_hash = plain.as_mut().and_then(|hash| hash.up_to(self.offset).ok());
         let mut content = Position { acknowledged_hash, ..self.clone() };
         if plain.is_some() {
-            // It may have grown while it was loaded.
+            // The input may have grown during the load.
             content.file_bytes = content.file_bytes.max(self.offset);
         }
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(".new");
-        let beside = path.with_file_name(name);
-        let mut file = File::create(&beside)?;
-        io::Write::write_all(&mut file, &serde_json::to_vec_pretty(&content).expect("numbers and strings encode"))?;
-        file.sync_all()?;
-        fs::rename(&beside, path)
+        replace_file(path, &content)
     }
 }
 
-/// FNV-1a, 64 bits (Fowler, Noll, Vo): to notice another file, not an enemy.
+/// 64-bit FNV-1a (Fowler, Noll, Vo). It detects a different file, not tampering.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
@@ -153,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fnv1a_is_the_published_one() {
+    fn fnv1a_matches_the_published_vectors() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);
     }
 
     #[test]
-    fn a_position_is_taken_up_only_by_the_load_that_left_it() {
+    fn a_position_is_resumed_only_by_the_same_load() {
         let dir = tempfile::tempdir().unwrap();
         let (input, path) = (dir.path().join("in"), dir.path().join("position"));
         fs::write(&input, "{}\n{}\n").unwrap();
@@ -191,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_input_may_change_after_what_is_acknowledged() {
+    fn an_input_may_change_after_the_acknowledged_part() {
         let dir = tempfile::tempdir().unwrap();
         let (input, path) = (dir.path().join("in"), dir.path().join("position"));
         fs::write(&input, "{\"a\":1}\n{\"a\":2,}\n").unwrap();

@@ -1,12 +1,12 @@
-//! Sends batches with several clients at once and keeps account of what is acknowledged.
+//! Sends batches from concurrent workers, and tracks their acknowledgements.
 //!
-//! Of documents that share a key, the last one of the file remains. Why:
-//! - A batch with a key of an earlier batch is sent only when that one and all before it are acknowledged (`Batch::after`).
-//! - No copy of an acknowledged batch runs later, whatever was sent again or delivered late: each is a transaction of a session.
-//! - Within a batch, documents are put in their order.
+//! If documents share a key, the last one in the file wins, because:
+//! - A batch that repeats a key waits until the earlier batch and all before it are acknowledged (`Batch::after`).
+//! - Batches run in a session, so a retried or delayed copy of an acknowledged batch never runs.
+//! - Within a batch, the puts run in order.
 //!
-//! A worker that waits has a batch after those that it waits for, and workers take batches in their order: so the first batch that
-//! is not acknowledged never waits.
+//! The waiting cannot deadlock. Workers take batches in order and wait only for earlier ones, so the first
+//! unacknowledged batch never waits.
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -15,37 +15,36 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_client::proto::operation_result::Kind;
-use calamus_client::{Client, Committed, Session, Txn, TxnError};
+use calamus_client::FailureKind::{Timeout, Unavailable};
+use calamus_client::{Client, Committed, OpResult, Session, Txn, TxnError};
 use indicatif::ProgressBar;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
-use tonic::Code;
 
 use super::batches::{Batch, Batches, Document};
 use super::keys::Keys;
 use super::position::{Position, PrefixHash};
 use super::summary::SameKey;
-use super::{LoadArgs, Stopped, Summary};
+use super::{LoadArgs, LoadError, Summary};
 use crate::cli::data::bytes::escape;
-use crate::cli::data::input::Place;
+use crate::cli::data::input::{InputError, TextOffset};
 
-/// How often the position is written while the load goes on; at its end it always is.
+/// How often the position is saved during the load. It is also saved at the end.
 const SAVE_EVERY: Duration = Duration::from_millis(250);
-/// So long a machine may sleep in the middle of a load.
+/// Long enough for the machine to be suspended during a load.
 const SESSION_TTL: Duration = Duration::from_secs(86_400);
 /// The pause before another attempt to open a session.
-const OPEN_AGAIN: Duration = Duration::from_millis(100);
-/// A session has no more than 256 transactions under way.
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A session allows at most 256 transactions in flight.
 const CLIENTS_PER_SESSION: usize = 200;
-/// In place of the first batch that is not acknowledged: no more are sent.
+/// Sent to the workers instead of a batch number, to make them stop.
 const STOPPED: u64 = u64::MAX;
 
-/// What sending needs.
+/// The destination of a load, and the outputs that record its progress.
 pub(super) struct Sender<'a> {
     pub client: &'a Client,
     pub args: &'a LoadArgs,
     pub acknowledged: Option<File>,
-    /// The input, if its position is kept and its bytes are its text.
+    /// Present if there is a position file and the input is uncompressed UTF-8.
     pub plain: Option<PrefixHash>,
     pub bar: ProgressBar,
 }
@@ -57,29 +56,23 @@ struct Sent {
     result: Result<Committed, TxnError>,
 }
 
-/// How reading ended.
-struct End {
-    stopped: Option<Stopped>,
-    is_empty: bool,
-}
-
 impl Sender<'_> {
-    /// Sends all batches; what was done, and why it ended if that was before the end.
+    /// Sends all batches. Returns the summary, and the reason if the load ended early.
     pub async fn send_all(
         self,
         batches: impl FnOnce(Keys) -> Batches,
         position: Position,
-    ) -> (Summary, Option<Stopped>) {
+    ) -> (Summary, Option<LoadError>) {
         let clients = self.args.clients as usize;
         let begun = Instant::now();
         let (to_workers, acknowledged) = watch::channel(0);
-        let batches = batches(Keys::new(acknowledged.clone()));
-        // One batch waits for each client that is busy; reading is far faster than committing.
-        let (to_clients, mut from_file) = mpsc::channel(clients);
-        let (tell_end, end) = oneshot::channel();
-        // A thread of its own, not one that the runtime waits for: a pipe may stay silent when the load has given up.
-        std::thread::spawn(move || drop(tell_end.send(read(batches, &to_clients))));
-        // Where there is nothing to load, nothing is written, no session either.
+        let mut batches = batches(Keys::new(acknowledged.clone()));
+        // One queued batch per worker is enough, because reading is much faster than committing.
+        let (queue, mut from_file) = mpsc::channel(clients);
+        let (report_end, end) = oneshot::channel();
+        // Not `spawn_blocking`, which the runtime waits for: an idle pipe may block this thread after the load has failed.
+        std::thread::spawn(move || drop(report_end.send((read(&mut batches, &queue), batches.is_empty()))));
+        // An input without documents writes nothing, not even a session.
         let mut first = from_file.recv().await;
         let sessions = match &first {
             None => Vec::new(),
@@ -88,7 +81,7 @@ impl Sender<'_> {
                 Err(error) => return (Summary::new(position.lines), Some(failed(batch, error))),
             },
         };
-        let (to_account, from_clients) = mpsc::channel(clients);
+        let (to_tracker, from_workers) = mpsc::channel(clients);
         let from_file = Arc::new(Mutex::new(from_file));
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..clients {
@@ -99,41 +92,42 @@ impl Sender<'_> {
                 give_up: Duration::from_secs_f64(self.args.give_up),
                 acknowledged: acknowledged.clone(),
             };
-            tasks.spawn(worker.run(first.take(), from_file.clone(), to_account.clone()));
+            tasks.spawn(worker.run(first.take(), from_file.clone(), to_tracker.clone()));
         }
-        drop((to_account, from_file));
-        let mut account = Account::new(self, position, to_workers);
+        drop((to_tracker, from_file));
+        let mut tracker = Tracker::new(self, position, to_workers);
         tokio::select! {
-            () = account.run(from_clients) => {}
+            () = tracker.run(from_workers) => {}
             never = keep_alive(&sessions) => match never {},
         }
-        while let Some(ended) = tasks.join_next().await {
-            ended.expect("a worker does not panic");
-        }
-        if account.stopped.is_none() {
+        tasks.join_all().await;
+        if tracker.stopped.is_none() {
             for session in sessions {
-                // One that cannot be closed now ends by itself.
+                // If closing fails, the session expires.
                 let _ = session.close().await;
             }
-            let End { stopped, is_empty } = end.await.expect("the reader does not panic");
-            (account.stopped, account.summary.is_empty) = (stopped, is_empty);
+            let (read, is_empty) = end.await.expect("the reader does not panic");
+            (tracker.stopped, tracker.summary.is_empty) = (read.err().map(LoadError::Input), is_empty);
         }
-        account.finish(begun)
+        tracker.finish(begun)
     }
 
-    /// Opens the sessions, waiting for the cluster as long as a batch would. If it refuses one, the load warns and goes without.
+    /// Opens the sessions, retrying for as long as a batch would. If the cluster rejects one, warns and continues
+    /// without it.
     async fn sessions(&self) -> Result<Vec<Session>, TxnError> {
         let (mut sessions, begun) = (Vec::new(), Instant::now());
         while sessions.len() < (self.args.clients as usize).div_ceil(CLIENTS_PER_SESSION) {
             match self.client.session_with(SESSION_TTL).await {
                 Ok(session) => sessions.push(session),
-                Err(TxnError::NotCommitted(why)) if !matches!(why.code, Code::Unavailable | Code::DeadlineExceeded) => {
+                Err(TxnError::NotCommitted(why)) if !matches!(why.kind(), Unavailable | Timeout) => {
                     let risk = "a batch that is sent again may overwrite a later line with the same key";
                     let _ = writeln!(std::io::stderr(), "calamus: loading without a session ({why}): {risk}");
                     break;
                 }
-                Err(_) if begun.elapsed().as_secs_f64() < self.args.give_up => tokio::time::sleep(OPEN_AGAIN).await,
-                // No document was sent, whatever became of the session.
+                Err(_) if begun.elapsed().as_secs_f64() < self.args.give_up => {
+                    tokio::time::sleep(OPEN_RETRY_DELAY).await
+                }
+                // No document was sent, even if the outcome of opening the session is unknown.
                 Err(error) => return Err(TxnError::NotCommitted(error.failure().clone())),
             }
         }
@@ -141,12 +135,12 @@ impl Sender<'_> {
     }
 }
 
-/// Keeps the sessions from expiring while a pipe is silent.
+/// Keeps the sessions from expiring while a pipe is idle.
 async fn keep_alive(sessions: &[Session]) -> Infallible {
     loop {
         tokio::time::sleep(SESSION_TTL / 24).await;
         for session in sessions {
-            // An empty transaction: its outcome does not matter, and must not hold up later sequences.
+            // The outcome of this empty transaction does not matter, and must not block later sequences.
             if let Ok(pending) = session.begin(Txn::new()).await {
                 let _ = pending.run().await;
                 session.answered(pending.sequence());
@@ -155,25 +149,19 @@ async fn keep_alive(sessions: &[Session]) -> Infallible {
     }
 }
 
-fn failed(batch: &Batch, error: TxnError) -> Stopped {
+fn failed(batch: &Batch, error: TxnError) -> LoadError {
     let line = |document: Option<&Document>| document.map_or(0, |one| one.line);
-    Stopped::Batch { first_line: line(batch.documents.first()), last_line: line(batch.documents.last()), error }
+    LoadError::Batch { first_line: line(batch.documents.first()), last_line: line(batch.documents.last()), error }
 }
 
-/// Reads batches until the file or the readers of the channel are at an end.
-fn read(mut batches: Batches, to_clients: &mpsc::Sender<Batch>) -> End {
-    let mut stopped = None;
-    for batch in &mut batches {
-        match batch {
-            Ok(batch) => {
-                if to_clients.blocking_send(batch).is_err() {
-                    break;
-                }
-            }
-            Err(bad) => stopped = Some(bad),
+/// Queues batches until the input ends or the workers stop.
+fn read(batches: &mut Batches, queue: &mpsc::Sender<Batch>) -> Result<(), InputError> {
+    while let Some(batch) = batches.next_batch()? {
+        if queue.blocking_send(batch).is_err() {
+            break;
         }
     }
-    End { stopped, is_empty: batches.is_empty() }
+    Ok(())
 }
 
 struct Worker {
@@ -190,14 +178,14 @@ impl Worker {
         mut self,
         mut first: Option<Batch>,
         from_file: Arc<Mutex<mpsc::Receiver<Batch>>>,
-        to_account: mpsc::Sender<Sent>,
+        to_tracker: mpsc::Sender<Sent>,
     ) {
         loop {
             let batch = match first.take() {
                 Some(batch) => Some(batch),
                 None => tokio::select! {
                     batch = async { from_file.lock().await.recv().await } => batch,
-                    // A pipe may stay silent.
+                    // An idle pipe must not keep a failed load alive.
                     _ = self.acknowledged.wait_for(|next| *next == STOPPED) => None,
                 },
             };
@@ -214,15 +202,15 @@ impl Worker {
                 None => self.client.txn(txn).await,
             };
             let sent = Sent { batch, latency: begun.elapsed(), result };
-            if to_account.send(sent).await.is_err() {
+            if to_tracker.send(sent).await.is_err() {
                 return;
             }
         }
     }
 }
 
-/// Adds up what clients report.
-struct Account<'a> {
+/// Collects the workers' results, and advances the position.
+struct Tracker<'a> {
     sender: Sender<'a>,
     summary: Summary,
     /// Everything before it is acknowledged.
@@ -230,43 +218,43 @@ struct Account<'a> {
     saved: Instant,
     /// The number of the first batch that is not acknowledged.
     next: u64,
-    /// The same for workers that wait for it, or `STOPPED`.
+    /// Publishes `next`, or `STOPPED`, to the workers.
     to_workers: watch::Sender<u64>,
-    /// Acknowledged batches after that one, and where the text is after them.
-    beyond: BTreeMap<u64, Place>,
-    /// The transactions of this load.
+    /// The acknowledged batches after `next`, each with its end in the input.
+    beyond: BTreeMap<u64, TextOffset>,
+    /// The txn ids of this load.
     own: HashSet<u64>,
-    stopped: Option<Stopped>,
+    stopped: Option<LoadError>,
 }
 
-impl<'a> Account<'a> {
-    fn new(sender: Sender<'a>, position: Position, to_workers: watch::Sender<u64>) -> Account<'a> {
+impl<'a> Tracker<'a> {
+    fn new(sender: Sender<'a>, position: Position, to_workers: watch::Sender<u64>) -> Tracker<'a> {
         let (summary, saved) = (Summary::new(position.lines), Instant::now());
         let (beyond, own) = (BTreeMap::new(), HashSet::new());
-        Account { sender, summary, position, saved, next: 0, to_workers, beyond, own, stopped: None }
+        Tracker { sender, summary, position, saved, next: 0, to_workers, beyond, own, stopped: None }
     }
 
-    async fn run(&mut self, mut from_clients: mpsc::Receiver<Sent>) {
-        while let Some(sent) = from_clients.recv().await {
+    async fn run(&mut self, mut from_workers: mpsc::Receiver<Sent>) {
+        while let Some(sent) = from_workers.recv().await {
             let counted = match sent.result {
                 Ok(ref done) => self.acknowledge(&sent, done),
                 Err(error) => Err(failed(&sent.batch, error)),
             };
             if let Err(stopped) = counted {
-                // The first reason is the one to tell; batches under way are still counted.
+                // Report the first failure, but keep counting the batches in flight.
                 self.stopped.get_or_insert(stopped);
                 self.to_workers.send_replace(STOPPED);
             }
         }
     }
 
-    fn acknowledge(&mut self, sent: &Sent, done: &Committed) -> Result<(), Stopped> {
+    fn acknowledge(&mut self, sent: &Sent, done: &Committed) -> Result<(), LoadError> {
         let batch = &sent.batch;
-        // Before the position moves over them.
+        // Record the keys before the position moves past them.
         if let Some(file) = &mut self.sender.acknowledged {
             let keys: String = batch.documents.iter().flat_map(|one| [escape(&one.key), "\n".to_owned()]).collect();
             let doing = || "append to the file of acknowledged keys".to_owned();
-            file.write_all(keys.as_bytes()).map_err(|error| Stopped::Io { doing: doing(), error })?;
+            file.write_all(keys.as_bytes()).map_err(|error| LoadError::Io { doing: doing(), error })?;
         }
         self.count_same_keys(batch, done);
         let summary = &mut self.summary;
@@ -281,16 +269,13 @@ impl<'a> Account<'a> {
         if self.saved.elapsed() >= SAVE_EVERY { self.save() } else { Ok(()) }
     }
 
-    /// A document took another one's place if the reader knows an earlier line with its key, or the version that it replaced was
-    /// written by this load: so all are counted, however long the file is.
+    /// Counts a document as a duplicate if the reader saw its key before, or if it replaced a version that this load
+    /// wrote. The second test covers the keys that the reader has evicted.
     fn count_same_keys(&mut self, batch: &Batch, done: &Committed) {
         self.own.insert(done.txn_id);
         for (at, document) in batch.documents.iter().enumerate() {
-            let replaced = match done.results.get(at).and_then(|result| result.kind.as_ref()) {
-                Some(Kind::Put(put)) => put.previous_version,
-                _ => 0,
-            };
-            if document.earlier_line.is_some() || (replaced != 0 && self.own.contains(&replaced)) {
+            let replaced_own = matches!(done.result(at), Some(OpResult::Put { previous_version: Some(old) }) if self.own.contains(&old));
+            if document.earlier_line.is_some() || replaced_own {
                 let (key, line, earlier_line) = (document.key.clone(), document.line, document.earlier_line);
                 self.summary.note_same_key(SameKey { key, line, earlier_line });
             }
@@ -302,7 +287,7 @@ impl<'a> Account<'a> {
         let before = self.beyond.insert(batch.number, batch.end);
         assert!(before.is_none() && batch.number >= self.next, "batch {} was acknowledged twice", batch.number);
         while let Some(place) = self.beyond.remove(&self.next) {
-            assert!(place.offset > self.position.offset, "the position goes forward only");
+            assert!(place.offset > self.position.offset, "the position only moves forward");
             self.position.move_to(place);
             self.next += 1;
         }
@@ -313,15 +298,15 @@ impl<'a> Account<'a> {
         self.sender.bar.set_message(format!("{} documents", self.summary.documents));
     }
 
-    fn save(&mut self) -> Result<(), Stopped> {
+    fn save(&mut self) -> Result<(), LoadError> {
         self.saved = Instant::now();
         let Some(path) = &self.sender.args.position else { return Ok(()) };
         let doing = || format!("write position file {}", path.display());
         let saved = self.position.save(path, self.sender.plain.as_mut());
-        saved.map_err(|error| Stopped::Io { doing: doing(), error })
+        saved.map_err(|error| LoadError::Io { doing: doing(), error })
     }
 
-    fn finish(mut self, begun: Instant) -> (Summary, Option<Stopped>) {
+    fn finish(mut self, begun: Instant) -> (Summary, Option<LoadError>) {
         self.summary.seconds = begun.elapsed().as_secs_f64();
         let unsaved = self.save().err();
         assert!(self.stopped.is_some() || self.beyond.is_empty(), "batches between acknowledged ones are missing");

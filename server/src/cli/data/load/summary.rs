@@ -1,42 +1,41 @@
-//! What a load did, for people and as JSON.
+//! The summary of a load, as text and as JSON.
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::cli::data::bytes::{escape, set_json, shorten};
+use crate::cli::data::bytes::{escape, shorten, with_bytes};
 
-/// So many documents that share a key are named in JSON.
+/// How many duplicate keys the JSON summary lists.
 const NAMED: usize = 10_000;
-/// And so many in text.
+/// How many the text summary lists.
 const NAMED_IN_TEXT: usize = 3;
 
-/// A document that took the place of another one of the file.
+/// A document that replaced an earlier one with the same key.
 #[derive(Debug)]
 pub(super) struct SameKey {
     pub key: Bytes,
     pub line: u64,
-    /// Of the other one, if that is known.
+    /// The line of the earlier document, if known.
     pub earlier_line: Option<u64>,
 }
 
-/// What a load did.
 #[derive(Debug)]
 pub(super) struct Summary {
     pub documents: u64,
     pub transactions: u64,
     pub bytes: u64,
-    /// Microseconds from the first sending of a batch to its acknowledgement.
+    /// Microseconds from a batch's first attempt to its acknowledgement.
     pub latency: Histogram<u64>,
     pub retries: u64,
     pub unknown_resolved: u64,
     pub seconds: f64,
-    /// The line that the position file let it begin after.
+    /// The number of lines skipped because of the position file.
     pub resumed_after_line: u64,
-    /// Documents that took the place of an earlier one of the file, and the first of them.
+    /// The number of duplicate keys. `same_key_named` has the first few.
     pub same_key: u64,
     pub same_key_named: Vec<SameKey>,
-    /// The file has nothing but blanks.
+    /// The input had only whitespace.
     pub is_empty: bool,
 }
 
@@ -46,7 +45,8 @@ impl Summary {
             documents: 0,
             transactions: 0,
             bytes: 0,
-            // In microseconds, up to an hour. With bounds, because a histogram that grows by itself does not when it saturates.
+            // Up to an hour. The bounds are explicit, because an auto-resizing histogram does not grow on a saturating
+            // record.
             latency: Histogram::new_with_bounds(1, 3_600_000_000, 3).expect("the bounds are allowed"),
             retries: 0,
             unknown_resolved: 0,
@@ -58,7 +58,6 @@ impl Summary {
         }
     }
 
-    /// Counts a document that took the place of another one.
     pub fn note_same_key(&mut self, same: SameKey) {
         self.same_key += 1;
         if self.same_key_named.len() < NAMED {
@@ -72,11 +71,7 @@ impl Summary {
 
     pub fn json(&self) -> Value {
         let named = self.same_key_named.iter().map(|same| {
-            let mut object = Map::new();
-            set_json(&mut object, "key", &same.key, false);
-            object.insert("line".to_owned(), same.line.into());
-            object.insert("earlier_line".to_owned(), same.earlier_line.into());
-            Value::Object(object)
+            with_bytes(json!({ "line": same.line, "earlier_line": same.earlier_line }), "key", &same.key, false)
         });
         json!({
             "documents": self.documents, "transactions": self.transactions, "bytes": self.bytes,
@@ -87,7 +82,7 @@ impl Summary {
         })
     }
 
-    /// The documents that share a key, in one line of the summary.
+    /// The summary line about duplicate keys; empty if there are none.
     pub fn same_key_text(&self) -> String {
         if self.same_key == 0 {
             return String::new();
@@ -110,7 +105,7 @@ impl Summary {
             (true, _) => format!("{file} is empty: nothing was loaded\n"),
             (false, 0) if self.documents == 0 => format!("{file} holds no documents: nothing was loaded\n"),
             (false, 0) => String::new(),
-            (false, line) => format!("went on after line {line}\n"),
+            (false, line) => format!("resumed after line {line}\n"),
         };
         format!(
             "{first}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n{}transactions       {}\n\
