@@ -9,10 +9,10 @@ mod error;
 mod log;
 mod open;
 mod options;
-mod pin;
+mod purge;
 #[doc(hidden)]
 pub mod recovery;
-mod room;
+mod write;
 pub mod scrub;
 mod status;
 mod tail;
@@ -32,7 +32,7 @@ mod open_test;
 #[cfg(test)]
 mod pacing_test;
 #[cfg(test)]
-mod pin_test;
+mod purge_test;
 #[cfg(test)]
 pub(crate) mod rig_test;
 #[cfg(test)]
@@ -59,8 +59,8 @@ pub use log::{LogState, Vote};
 pub use open::RecoveryReport;
 pub(crate) use open::{Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock};
 pub use options::EngineOptions;
-pub(crate) use pin::Pins;
-pub use pin::{Pin, PinError, PinInfo};
+pub(crate) use purge::Pins;
+pub use purge::{Pin, PinError, PinInfo};
 pub use status::EngineStatus;
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
@@ -154,7 +154,7 @@ pub(crate) struct Core {
     pub(crate) observers: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
     pub(crate) bell: Bell,
     /// What may be accepted without a look at the disk.
-    pub(crate) plenty: Mutex<room::Plenty>,
+    pub(crate) plenty: Mutex<write::Plenty>,
     /// Space for what was accepted.
     pub(crate) reserve: Arc<Reserve>,
     /// The first failure of a checkpoint; nothing is written into the data file behind it.

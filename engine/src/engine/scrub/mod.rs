@@ -66,7 +66,7 @@ mod pass;
 mod repair;
 
 #[cfg(test)]
-mod beside_test;
+mod concurrent_test;
 #[cfg(test)]
 mod journal_test;
 #[cfg(test)]
