@@ -1,160 +1,145 @@
-//! The thread that runs checkpoints and purges when they are due.
+//! The engine's background threads, and the loop that runs checkpoints and purges when they are due.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use calamus_disk::error::StorageError;
+use calamus_disk::ids::LogId;
 use parking_lot::{Condvar, Mutex};
 
-use super::{Core, EngineOptions};
-use crate::engine::checkpoint::pieces::Speed;
+use super::checkpoint::Speed;
+use super::log::journal_distance;
+use super::{Core, scrub};
+use crate::space::SpaceLevel;
+use crate::space::patience::Shortage;
 use crate::store::Store;
 
-/// How long a checkpoint that found no space waits before it is tried again.
-const SPACE_PAUSE: Duration = Duration::from_millis(500);
+/// The delay before a checkpoint that ran out of space is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How often the thread looks when nobody rings but something may change: so long a node may go on refusing when there is
-/// space again, and so long after the reader that held it back a checkpoint may begin.
-const LOOK: Duration = Duration::from_millis(500);
+/// How often the thread polls for events that do not wake it: space becomes free, or a blocking reader closes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Wakes the background thread.
+/// Wakes the checkpoint thread.
 #[derive(Default)]
 pub(crate) struct Bell {
-    state: Mutex<State>,
-    rung: Condvar,
-    /// Bytes of frames applied since the last look: so that not every frame takes locks to ask whether one is due.
-    applied_bytes: AtomicU64,
+    state: Mutex<BellState>,
+    changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct BellState {
     rung: bool,
     stopped: bool,
-    /// How many wait for a checkpoint to end.
+    /// The number of callers that wait for a checkpoint to finish.
     awaiting: usize,
 }
 
-/// Somebody waits for a checkpoint to end, as long as this lives.
-pub(crate) struct Awaited<'a>(&'a Bell);
+/// Keeps checkpoints at full speed until it is dropped.
+pub(crate) struct FullSpeedGuard<'a>(&'a Bell);
 
-impl Drop for Awaited<'_> {
+impl Drop for FullSpeedGuard<'_> {
     fn drop(&mut self) {
         self.0.state.lock().awaiting -= 1;
     }
 }
 
 impl Bell {
-    /// Makes the thread look.
-    pub(crate) fn ring(&self) {
+    pub(super) fn ring(&self) {
         self.state.lock().rung = true;
-        self.rung.notify_all();
+        self.changed.notify_all();
     }
 
-    /// Ends the thread at its next look.
-    pub(crate) fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.state.lock().stopped = true;
-        self.rung.notify_all();
+        self.changed.notify_all();
     }
 
-    /// Notes an applied frame, and rings where a checkpoint may be due.
-    pub(crate) fn note_applied(&self, bytes: u64, store: &Store, options: &EngineOptions) {
-        let step = options.checkpoint_journal_bytes / 8;
-        let before = self.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let crowded = store.versions.bytes() >= options.version_bytes_limit / 2;
-        if before + bytes >= step || crowded {
-            self.applied_bytes.store(0, Ordering::Relaxed);
-            self.ring();
-        }
-    }
-
-    /// Waits until rung, or for so long if that is said; `false` when stopped.
-    fn wait(&self, most: Option<Duration>) -> bool {
-        let until = most.map(|most| Instant::now() + most);
+    /// Waits until the bell rings or the timeout expires. Returns `false` if the thread must stop.
+    fn wait(&self, timeout: Duration) -> bool {
         let mut state = self.state.lock();
-        while !state.rung && !state.stopped {
-            match until {
-                None => self.rung.wait(&mut state),
-                Some(until) if self.rung.wait_until(&mut state, until).timed_out() => break,
-                Some(_) => {}
-            }
-        }
+        self.changed.wait_while_for(&mut state, |state| !state.rung && !state.stopped, timeout);
         state.rung = false;
         !state.stopped
     }
 
-    /// From here on, until what is returned goes, checkpoints do not pause.
-    pub(crate) fn await_checkpoint(&self) -> Awaited<'_> {
+    /// Declares that the caller waits for the running checkpoint.
+    pub(crate) fn await_checkpoint(&self) -> FullSpeedGuard<'_> {
         self.state.lock().awaiting += 1;
-        self.rung.notify_all();
-        Awaited(self)
+        self.changed.notify_all();
+        FullSpeedGuard(self)
     }
 
-    /// Whether somebody waits for a checkpoint to end.
-    pub(crate) fn is_awaited(&self) -> bool {
+    /// Whether a caller or a shutdown waits for the running checkpoint.
+    pub(super) fn is_awaited(&self) -> bool {
         let state = self.state.lock();
         state.stopped || state.awaiting > 0
     }
 
-    /// Waits that long, or until somebody waits for the checkpoint's end.
-    pub(crate) fn pause_checkpoint(&self, pause: Duration) {
-        let until = Instant::now() + pause;
-        let mut state = self.state.lock();
-        while !state.stopped && state.awaiting == 0 && !self.rung.wait_until(&mut state, until).timed_out() {}
+    /// Sleeps for `pause`, or until the checkpoint is awaited.
+    pub(super) fn pause_checkpoint(&self, pause: Duration) {
+        self.changed.wait_while_for(&mut self.state.lock(), |state| !state.stopped && state.awaiting == 0, pause);
     }
 
-    /// Waits that long, rung or not; `false` when stopped.
+    /// Sleeps for `pause`, even if the bell rings. Returns `false` if the thread must stop.
     fn pause(&self, pause: Duration) -> bool {
-        let until = Instant::now() + pause;
         let mut state = self.state.lock();
-        while !state.stopped && !self.rung.wait_until(&mut state, until).timed_out() {}
+        self.changed.wait_while_for(&mut state, |state| !state.stopped, pause);
         !state.stopped
     }
 }
 
-/// The thread, joined when the last handle of the engine goes. Then the journal is closed, too.
-pub(crate) struct Background {
+/// Joins the threads and closes the journal when the last engine handle is dropped.
+pub(super) struct BackgroundThreads {
     core: Arc<Core>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    checkpoint: Option<JoinHandle<()>>,
+    scrub: Option<JoinHandle<()>>,
 }
 
-impl Background {
-    /// Starts the thread, unless the options say that checkpoints are called for.
-    ///
-    /// # Errors
-    /// If the system has no room for a thread.
-    pub(crate) fn start(core: &Arc<Core>) -> Result<Self, StorageError> {
-        // Dropped, it closes the journal.
-        let background = Self { core: core.clone(), thread: Mutex::default() };
+impl BackgroundThreads {
+    /// Starts the threads that the options enable.
+    pub(super) fn start(core: &Arc<Core>) -> Result<Self, StorageError> {
+        let spawn = |name: &str, run: fn(&Core)| {
+            let shared = core.clone();
+            let thread = std::thread::Builder::new().name(name.into()).spawn(move || run(&shared));
+            thread.map_err(|error| StorageError::io(&core.directory, 0, "start a thread for", &error))
+        };
+        // Created first, so that a failed spawn closes the journal.
+        let mut threads = Self { core: core.clone(), checkpoint: None, scrub: None };
         if core.options.background {
-            let core = core.clone();
-            let directory = core.directory.clone();
-            let thread = std::thread::Builder::new().name("checkpoint".into()).spawn(move || run(&core));
-            let thread = thread.map_err(|error| StorageError::io(directory, 0, "start a thread for", &error))?;
-            *background.thread.lock() = Some(thread);
+            threads.checkpoint = Some(spawn("checkpoint", run)?);
+            if core.options.scrub_bytes_per_second > 0 {
+                threads.scrub = Some(spawn("scrub", scrub::run)?);
+            }
         }
-        Ok(background)
+        Ok(threads)
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundThreads {
     fn drop(&mut self) {
         self.core.bell.stop();
-        if let Some(thread) = self.thread.lock().take()
-            && thread.thread().id() != std::thread::current().id()
-            && thread.join().is_err()
-        {
-            tracing::error!("the checkpoint thread panicked");
-        }
-        // Readers may hold the store, and with it the journal, for much longer.
+        join("checkpoint", self.checkpoint.take());
+        // Readers may keep the store and its journal alive for much longer.
         self.core.store().journal.close();
+        self.core.scrub.stop();
+        join("scrub", self.scrub.take());
     }
 }
 
-/// Until the engine is closed, or something fails: that is noted in `failed`, writers are refused, and whoever drives the
-/// engine finds it in its status.
+fn join(name: &str, thread: Option<JoinHandle<()>>) {
+    if let Some(thread) = thread
+        && thread.thread().id() != std::thread::current().id()
+        && thread.join().is_err()
+    {
+        tracing::error!("the {name} thread panicked");
+    }
+}
+
+/// Runs until the engine closes or fails. After a failure, the engine rejects writers and reports it in its status.
 fn run(core: &Core) {
     if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| checkpoint_when_due(core))) {
         let text = panic.downcast_ref::<&str>().map(ToString::to_string);
@@ -166,7 +151,7 @@ fn run(core: &Core) {
 fn checkpoint_when_due(core: &Core) {
     tend_space(core);
     let mut short = false;
-    while core.bell.wait(looks(core).then_some(LOOK)) {
+    while core.bell.wait(if core.needs_polling() { POLL_INTERVAL } else { Duration::MAX }) {
         tend_space(core);
         while core.checkpoint_due(&core.store()) {
             let speed = if core.is_short_of_space(&core.store()) { Speed::Full } else { Speed::Spread };
@@ -182,11 +167,11 @@ fn checkpoint_when_due(core: &Core) {
                     return;
                 }
                 Err(error) => {
-                    // Said once, however often it is tried.
+                    // Log only the first attempt.
                     if !std::mem::replace(&mut short, true) {
-                        tracing::warn!(%error, "a checkpoint finds no space, and is tried again until it does");
+                        tracing::warn!(%error, "a checkpoint finds no space; retrying until space is free");
                     }
-                    if !core.bell.pause(SPACE_PAUSE) {
+                    if !core.bell.pause(RETRY_DELAY) {
                         return;
                     }
                     tend_space(core);
@@ -196,15 +181,53 @@ fn checkpoint_when_due(core: &Core) {
     }
 }
 
-/// Whether something may change for which nobody rings.
-fn looks(core: &Core) -> bool {
-    let store = core.store();
-    core.watches_space(&store) || core.checkpoint_wanted(&store)
+impl Core {
+    /// See [`super::Engine::tend_space`].
+    pub(crate) fn tend_space(&self, store: &Store) -> Result<(), StorageError> {
+        let space = self.space(store);
+        let short = space.level != SpaceLevel::Normal;
+        store.journal.set_short_of_space(short)?;
+        if short {
+            let _maintenance = self.maintenance.lock();
+            self.purge_journal(store)?;
+        }
+        let waits = store.journal.waits_for() == Some(Shortage::Space);
+        if waits || self.checkpoint_found_no_space.load(Ordering::Relaxed) {
+            // The waiting write needs the free space, or the space is unusable because of a limit on bytes or files.
+            return Ok(());
+        }
+        // Leave enough free for the accepted writes.
+        let unneeded = space.free_bytes.unwrap_or(0).saturating_sub(space.needed_bytes);
+        self.reserve.fill(unneeded.saturating_sub(self.options.space.low_bytes));
+        Ok(())
+    }
+
+    /// Whether a checkpoint is due. One that readers would block entirely is never due.
+    pub(super) fn checkpoint_due(&self, store: &Store) -> bool {
+        store.readers.checkpoint_snapshot().is_some_and(|reachable| self.due_up_to(store, reachable.applied.log_id))
+    }
+
+    fn due_up_to(&self, store: &Store, target: Option<LogId>) -> bool {
+        let checkpointed = self.meta.lock().value.checkpoint.log_end();
+        target > checkpointed.previous
+            && (store.versions.bytes() >= self.options.version_bytes_limit / 2
+                || self.is_short_of_space(store)
+                || journal_distance(store, checkpointed.next_index(), target)
+                    >= Some(self.options.checkpoint_journal_bytes))
+    }
+
+    /// The thread polls while free space matters, and while a checkpoint would be due without readers. Closing a reader
+    /// must be cheap, so it does not ring the bell.
+    fn needs_polling(&self) -> bool {
+        let store = self.store();
+        let applied = store.head.lock().view.applied.log_id;
+        self.reserve.wanted() > 0 || self.is_short_of_space(&store) || self.due_up_to(&store, applied)
+    }
 }
 
 fn tend_space(core: &Core) {
-    // What cannot be given back now is tried again at the next look.
+    // The next poll retries.
     if let Err(error) = core.tend_space(&core.store()) {
-        tracing::warn!(%error, "space is short, and what nobody needs cannot be given back");
+        tracing::warn!(%error, "space is short, and unused journal segments cannot be released");
     }
 }

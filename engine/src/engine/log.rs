@@ -1,75 +1,69 @@
-//! The consensus' view of the directory: its vote and its log.
-
-use std::sync::atomic::Ordering;
+//! The vote and the log, as a consensus layer uses them. Appending is in `write.rs`.
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{LogId, LogIndex, RaftId, Term, Timeline};
+use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
+use calamus_disk::le::u64_at;
 
 use super::Engine;
 use crate::journal::frame::Frame;
-use crate::journal::{Done, Journal, Who};
+use crate::journal::{Done, Who};
+use crate::store::Store;
 
 /// The size of a slot of `vote`, in bytes.
 pub(crate) const VOTE_SLOT_BYTES: u64 = 4096;
 
-/// A vote: for whom in which term, and whether a quorum has granted it. Exhaustive: a consensus makes
-/// it, and must fill in all of it.
+/// A Raft vote. The struct is exhaustive because the consensus layer must set every field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Vote {
     /// The term.
     pub term: Term,
-    /// Whom the vote is for; `None` for nobody.
+    /// The node voted for, if any.
     pub node: Option<RaftId>,
-    /// Whether that node leads the term.
+    /// Whether a quorum has granted the vote, so that the node leads the term.
     pub committed: bool,
 }
 
 impl Vote {
-    /// `term` u64, mark of node u8, node u64, committed u8; little endian.
+    /// Layout, little endian: term u64, has-node flag u8, node u64, committed flag u8.
     pub(crate) fn encode(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(18);
-        bytes.extend_from_slice(&self.term.0.to_le_bytes());
-        bytes.push(u8::from(self.node.is_some()));
-        bytes.extend_from_slice(&self.node.unwrap_or_default().0.to_le_bytes());
-        bytes.push(u8::from(self.committed));
-        bytes
+        let (term, node) = (self.term.0.to_le_bytes(), self.node.unwrap_or_default().0.to_le_bytes());
+        [&term[..], &[self.node.is_some().into()], &node, &[self.committed.into()]].concat()
     }
 
-    /// Reads a vote; an empty value is "none yet".
+    /// An empty payload means that the node has not voted yet.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Self>, &'static str> {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let bytes: &[u8; 18] = bytes.try_into().map_err(|_| "a vote of a wrong length")?;
+        let bytes: &[u8; 18] = bytes.try_into().map_err(|_| "the vote has the wrong length")?;
         if bytes[8] > 1 || bytes[17] > 1 {
-            return Err("a mark that is neither 0 nor 1");
+            return Err("a flag is neither 0 nor 1");
         }
-        let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-        let node = (bytes[8] == 1).then(|| RaftId(number(9)));
-        Ok(Some(Self { term: Term(number(0)), node, committed: bytes[17] == 1 }))
+        let node = (bytes[8] == 1).then(|| RaftId(u64_at(bytes, 9)));
+        Ok(Some(Self { term: Term(u64_at(bytes, 0)), node, committed: bytes[17] == 1 }))
     }
 }
 
-/// How far the log reaches.
+/// The bounds of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LogState {
-    /// The consensus may no longer ask for entries up to here.
+    /// The last entry that the consensus layer may no longer read.
     pub last_purged: Option<LogId>,
-    /// The last entry, durable or not; the last purged one if there is none.
+    /// The last entry, durable or not. Equals `last_purged` if the log is empty.
     pub last: Option<LogId>,
-    /// The last entry that is durable here.
+    /// The last entry that is durable on this node.
     pub durable: Option<LogId>,
 }
 
 impl Engine {
-    /// The vote as it was last saved.
+    /// The last saved vote.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         *self.core.vote.lock()
     }
 
-    /// Saves a vote, in one order with the frames queued before and after it; durable before `done` runs.
+    /// Saves a vote, in order with the queued frames. The vote is durable when `done` runs.
     pub fn save_vote(&self, vote: Vote, done: Done) -> Result<(), StorageError> {
         *self.core.vote.lock() = Some(vote);
         let file = self.core.vote_file.clone();
@@ -79,111 +73,51 @@ impl Engine {
         journal.run_in_order(Box::new(write), done)
     }
 
-    /// Queues frames behind the last one. They can be read at once; they are durable when `done` runs.
-    ///
-    /// # Panics
-    /// When they do not continue the log.
-    pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        let journal = self.queue(|journal| journal.queue_append(frames, done))?;
-        journal.work_off(Who::Thread);
-        Ok(())
-    }
-
-    /// As [`Self::append`], for a caller that waits for `done`: it writes what is queued itself, unless somebody is at it.
-    pub(crate) fn append_here(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        let journal = self.queue(|journal| journal.queue_append(frames, done))?;
-        journal.work_off(Who::Caller);
-        Ok(())
-    }
-
-    /// Queues something to the journal in use, which is returned. A new generation takes along what the old journal holds,
-    /// and would miss what came to it behind the copy: so the store is held until this is queued, and no longer, as
-    /// callbacks ask for the store too.
-    fn queue(&self, put: impl FnOnce(&Journal) -> Result<(), StorageError>) -> Result<Journal, StorageError> {
-        self.core.store.with(|store| {
-            put(&store.journal)?;
-            Ok(store.journal.clone())
-        })
-    }
-
-    /// Returns when every frame queued so far is durable.
-    pub(crate) fn sync_journal(&self) -> Result<(), StorageError> {
-        self.core.store().journal.sync()
-    }
-
-    /// Bytes of frames that are queued and not durable.
-    pub(crate) fn queued_bytes(&self) -> usize {
-        self.core.store().journal.pending_bytes()
-    }
-
-    /// No consensus reads the journal: from here on it is purged up to what checkpoint, pins and retention need.
-    pub(crate) fn purge_unasked(&self) {
-        self.core.purge_unasked.store(true, Ordering::Relaxed);
-    }
-
-    /// The chain value after the last frame, which the next one is encoded with.
-    #[must_use]
-    pub fn last_chain(&self) -> u64 {
-        self.core.store().journal.last_chain()
-    }
-
-    /// The chain value after the frame of an index, if the journal still knows it.
+    /// The chain value after the frame at `index`, if the journal still has it.
     #[must_use]
     pub fn chain_at(&self, index: LogIndex) -> Option<u64> {
         self.core.store().journal.chain(index)
     }
 
-    /// Removes every frame behind `last`; unreadable at once, gone for good when `done` runs.
+    /// Truncates the log after `last`. The removed frames are unreadable at once, and the truncation is durable when
+    /// `done` runs.
     ///
     /// # Panics
-    /// When an applied frame would go.
+    /// If an applied frame would be removed.
     pub fn cut_after(&self, last: Option<LogId>, done: Done) -> Result<(), StorageError> {
         let applied = self.applied().log_id;
         let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
-        assert!(index(last) >= index(applied), "a cut behind {last:?} would remove applied frames up to {applied:?}");
-        let journal = self.queue(|journal| journal.queue_cut(last, done))?;
-        journal.work_off(Who::Thread);
-        Ok(())
+        assert!(
+            index(last) >= index(applied),
+            "truncating after {last:?} would remove applied frames up to {applied:?}"
+        );
+        self.queue(Who::Thread, |journal| journal.queue_cut(last, done))
     }
 
-    /// Notes that the consensus needs no frames up to `upto`. They go in the background, never above the checkpoint, a
-    /// pin, or what the retention keeps.
-    pub fn purge(&self, upto: LogId) -> Result<(), StorageError> {
-        let mut wish = self.core.purge_wish.lock();
-        if wish.is_none_or(|old| old.index < upto.index) {
-            *wish = Some(upto);
-        }
-        Ok(())
-    }
-
-    /// How far the log reaches.
+    /// The bounds of the log.
     #[must_use]
     pub fn log_state(&self) -> LogState {
         let journal = &self.core.store().journal;
         let newer = |a: Option<LogId>, b: Option<LogId>| if a.map(|a| a.index) >= b.map(|b| b.index) { a } else { b };
-        let last_purged = newer(journal.first_kept().previous, *self.core.purge_wish.lock());
+        let last_purged = newer(journal.first_kept().previous, *self.core.purge_allowed.lock());
         LogState { last_purged, last: newer(journal.last(), last_purged), durable: journal.durable() }
     }
 
-    /// How many bytes of journal there are from the frame of `index` on; 0 if it is not on disk yet, or there is none.
+    /// The bytes of journal from the frame at `index` to the last frame. Returns 0 if either is not on disk.
     #[must_use]
     pub fn journal_bytes_from(&self, index: LogIndex) -> u64 {
         let store = self.core.store();
-        let last = store.journal.last().and_then(|last| store.journal.position(last.index));
-        match (store.journal.position(index), last) {
-            (Some(from), Some(to)) => to.0.saturating_sub(from.0),
-            _ => 0,
-        }
+        journal_distance(&store, index, store.journal.last()).unwrap_or(0)
     }
 
-    /// The log id of an index, if the journal still knows it.
+    /// The log id of the frame at `index`, if the journal still has it.
     #[must_use]
     pub fn log_id(&self, index: LogIndex) -> Option<LogId> {
         self.core.store().journal.log_id(index)
     }
 
-    /// The first frame that could still go: those before it are applied here, so that no cut takes them, and durable here,
-    /// so that no power cut does.
+    /// The index of the first frame that could still be lost. All earlier frames are applied and durable on this node,
+    /// so they survive both truncation and a power cut.
     pub(crate) fn stays_until(&self) -> LogIndex {
         self.core.store.with(|store| {
             let applied = store.head.lock().view.applied.log_id;
@@ -192,13 +126,8 @@ impl Engine {
         })
     }
 
-    /// The timeline of the database.
-    #[must_use]
-    pub fn timeline(&self) -> Timeline {
-        self.core.store().head.lock().view.superblock.timeline
-    }
-
-    /// Frames from `from` on, below `until_exclusive`: at least one if there is one, and no more than about `max_bytes`.
+    /// Reads the frames in `from..until_exclusive`, up to about `max_bytes`. Returns at least one frame if the range
+    /// has any.
     pub fn read_frames(
         &self,
         from: LogIndex,
@@ -207,6 +136,12 @@ impl Engine {
     ) -> Result<Vec<Frame>, StorageError> {
         self.core.store().read_frames(from, until_exclusive, max_bytes)
     }
+}
+
+/// The bytes of journal between the starts of two frames; `None` unless both are on disk.
+pub(super) fn journal_distance(store: &Store, from: LogIndex, to: Option<LogId>) -> Option<u64> {
+    let from = store.journal.position(from)?;
+    Some(store.journal.position(to?.index)?.0.saturating_sub(from.0))
 }
 
 #[cfg(test)]

@@ -1,48 +1,98 @@
-//! Making a directory, and opening one: recovery, in order.
+//! Creates and opens a directory. Opening runs the steps of [recovery](super::recovery).
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{DatabaseId, Digest, Generation, PageNumber, Timeline, TxnId};
+use calamus_disk::ids::{DatabaseId, Digest, Generation, LogId, PageNumber, Timeline, TxnId};
 use calamus_disk::{Disk, OpenMode, create_dir_durable};
 use parking_lot::Mutex;
 
+use super::background::{BackgroundThreads, Bell};
 use super::log::{VOTE_SLOT_BYTES, Vote};
-use super::{Background, Bell, Core, CurrentStore, Engine, EngineOptions, MetaFile, OpenError, Pins};
-use crate::engine::recovery::decide::Entries;
-use crate::engine::recovery::replay::{for_each_frame, replay_blindly};
-use crate::engine::recovery::{Decision, Observed, decide};
-use crate::engine::scrub::{Scrub, ScrubThread};
+use super::purge::Pins;
+use super::recovery::decide::LogLength;
+use super::recovery::replay::{for_each_frame, replay_blindly};
+use super::recovery::{Decision, DirectoryDamage, Observed, decide};
+use super::scrub::{Scrub, note_repaired_slot};
+use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile};
 use crate::journal::frame::CHAIN_START;
-use crate::journal::{Journal, JournalOptions, LogEnd, Scan};
+use crate::journal::{Journal, JournalOptions, LogEnd};
 use crate::space::Reserve;
-use crate::store::damage::{Damage, DamagedPart, FoundBy};
-use crate::store::meta::NodeMeta;
-use crate::store::meta::{NodeIdentity, SLOT_BYTES};
-use crate::store::slots::{Look, SlotDamage, SlotFile};
-use crate::store::{AppliedState, Counters, DataFile, Home, Store, StoreLimits, View};
+use crate::store::damage::FoundBy;
+use crate::store::meta::{NodeIdentity, NodeMeta, SLOT_BYTES};
+use crate::store::slots::{SlotDamage, SlotFile};
+use crate::store::{AppliedState, ApplyError, Counters, DataFile, Home, Store, StoreLimits, View};
 use crate::tree::alloc::{Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
 
-/// What opening found and did.
+/// Why a directory could not be created or opened. The directory is unchanged.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum OpenError {
+    /// A disk operation failed.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The directory already holds a database.
+    #[error("{} holds a database already; start it without flags for a new one, or choose another directory", .0.display())]
+    Exists(PathBuf),
+    /// The directory holds no database.
+    #[error("{} holds no database; create one, or check the path", .0.display())]
+    Missing(PathBuf),
+    /// Another process has locked the directory.
+    #[error("{} is in use by another process; stop that one first", .0.display())]
+    Locked(PathBuf),
+    /// `node.meta` or `vote` cannot be read from either of its slots.
+    #[error("{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a cluster, remove its directory and let it join again, under a new raft id", file.display())]
+    Meta {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+    /// The files of the directory contradict each other.
+    #[error("{} is damaged: {damage}. If this node is part of a cluster, remove its directory and let it join again", directory.display())]
+    Damaged {
+        /// The directory.
+        directory: PathBuf,
+        /// What was found.
+        damage: DirectoryDamage,
+    },
+    /// A durable part of the journal is damaged.
+    #[error("the journal in {} is damaged: {what}. If this node is part of a cluster, remove its directory and let it join again", directory.display())]
+    JournalDamaged {
+        /// The directory.
+        directory: PathBuf,
+        /// The damage and its location.
+        what: String,
+    },
+    /// Replay found that this replica has diverged.
+    #[error(transparent)]
+    Replay(#[from] ApplyError),
+    /// An option is out of range.
+    #[error("bad option: {0}")]
+    Options(String),
+}
+
+/// The result of recovery.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RecoveryReport {
-    /// What was decided.
+    /// The action that recovery chose.
     #[doc(hidden)]
     pub decision: Decision,
-    /// Frames replayed behind the checkpoint.
+    /// Frames replayed after the checkpoint.
     pub replayed_frames: u64,
-    /// Bytes of an unfinished group that were cut from the journal's end.
+    /// Bytes of an incomplete group that were truncated from the end of the journal.
     pub cut_bytes: u64,
-    /// Slots of `node.meta` and `vote` that were damaged, and have the other slot's content again.
+    /// Damaged slots of `node.meta` and `vote` that were restored from the other slot.
     pub mended_slots: Vec<SlotDamage>,
-    /// How long it took.
+    /// How long opening took.
     pub took: Duration,
 }
 
@@ -66,10 +116,9 @@ impl Paths {
         directory.join(format!("g{generation}"))
     }
 
-    /// The highest generation that has a place in a directory, whatever stands there.
+    /// The highest generation that has an entry in `directory`, complete or not.
     pub(crate) fn highest_generation(disk: &dyn Disk, directory: &Path) -> Result<Option<Generation>, StorageError> {
-        let names = disk.list_dir(directory)?;
-        Ok(names.iter().filter_map(|name| name.strip_prefix('g')?.parse().ok().map(Generation)).max())
+        Ok(disk.list_dir(directory)?.iter().filter_map(|name| parse_generation(name)).max())
     }
 
     pub(crate) fn data(generation: &Path) -> PathBuf {
@@ -81,8 +130,12 @@ impl Paths {
     }
 }
 
-/// The first pages of a database, and its state with them: the same on every node.
-fn first_pages(database_id: DatabaseId) -> Result<(Vec<Box<Page>>, AppliedState), ReadError> {
+fn parse_generation(name: &str) -> Option<Generation> {
+    name.strip_prefix('g')?.parse().ok().map(Generation)
+}
+
+/// The pages and the state of an empty database. They are the same on every node.
+fn first_pages(database_id: DatabaseId) -> (Vec<Box<Page>>, AppliedState) {
     struct First(Vec<Box<Page>>);
 
     impl BitmapPages for First {
@@ -101,7 +154,7 @@ fn first_pages(database_id: DatabaseId) -> Result<(Vec<Box<Page>>, AppliedState)
 
     let mut pages = First(vec![Page::zeroed(), Page::zeroed()]);
     let mut page_count = 0;
-    Allocator::create(&mut pages, &mut page_count)?;
+    Allocator::create(&mut pages, &mut page_count).expect("the pages are in memory");
     assert_eq!(page_count as usize, pages.0.len(), "a new database is the superblock and a bitmap");
     let superblock = Superblock {
         txn_id: TxnId(0),
@@ -117,7 +170,7 @@ fn first_pages(database_id: DatabaseId) -> Result<(Vec<Box<Page>>, AppliedState)
         checksum::seal(number, page);
         digest = digest.replace(number, 0, page.checksum());
     }
-    Ok((pages.0, AppliedState { digest, chain: CHAIN_START, ..AppliedState::default() }))
+    (pages.0, AppliedState { digest, chain: CHAIN_START, ..AppliedState::default() })
 }
 
 impl Engine {
@@ -126,10 +179,10 @@ impl Engine {
         disk.exists(&Paths::meta(directory))
     }
 
-    /// Makes a database in `directory`, which is made if need be, and opens it. Two databases of one `database_id` start
-    /// with equal pages.
+    /// Creates a database in `directory`, and opens it. Creates the directory if necessary. Databases with the same
+    /// `database_id` start with identical pages.
     ///
-    /// `node.meta` is written last: a directory without it was never finished, and is begun anew.
+    /// `node.meta` is written last. A directory without it is incomplete, and the next call starts over.
     pub fn create(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -139,7 +192,7 @@ impl Engine {
     ) -> Result<Self, OpenError> {
         let started = Instant::now();
         create_dir_durable(&*disk, directory)?;
-        // Held until it is open: nobody else finds it half made, or made and not taken.
+        // The open engine keeps this lock, so no other process can use the directory in between.
         let lock = take_lock(&*disk, directory)?;
         if Self::exists(&*disk, directory)? {
             return Err(OpenError::Exists(directory.to_path_buf()));
@@ -154,10 +207,9 @@ impl Engine {
             disk.remove_dir_all(&home)?;
         }
         disk.create_dir_all(&home)?;
-        let (pages, state) = first_pages(database_id).map_err(read_error)?;
+        let (pages, state) = first_pages(database_id);
         DataFile::create(&*disk, &Paths::data(&home), &pages)?;
-        let start = LogEnd { previous: None, chain: CHAIN_START };
-        Journal::create(disk.clone(), &Paths::journal(&home), start, options.journal)?.close();
+        Journal::create(disk.clone(), &Paths::journal(&home), LogEnd::EMPTY, options.journal)?.close();
         disk.sync_dir(&home)?;
         SlotFile::create(&*disk, &vote, VOTE_SLOT_BYTES, &[])?;
         let meta = NodeMeta {
@@ -172,7 +224,7 @@ impl Engine {
         Ok(Self::open_locked(disk, directory, options, lock, started)?.0)
     }
 
-    /// Opens a database: recovers what a crash left, and says what that was.
+    /// Opens a database, recovers from a crash if there was one, and reports what recovery did.
     pub fn open(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -183,13 +235,11 @@ impl Engine {
             return Err(OpenError::Missing(directory.to_path_buf()));
         }
         let lock = take_lock(&*disk, directory)?;
-        // A process that made the directory, or switched its generation, may have been killed before it had synced the
-        // names in it.
+        // The previous process may have been killed before it synced a new directory or a new generation.
         disk.sync_dir(directory)?;
         Self::open_locked(disk, directory, options, lock, started)
     }
 
-    /// As [`Self::open`], by who has the lock.
     fn open_locked(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -197,8 +247,8 @@ impl Engine {
         lock: Arc<dyn Send + Sync>,
         started: Instant,
     ) -> Result<(Self, RecoveryReport), OpenError> {
-        let (meta, value) = open_meta(&disk, directory)?;
-        let (vote_file, vote) = open_vote(&disk, directory)?;
+        let (meta, value) = open_slots(&*disk, &Paths::meta(directory), SLOT_BYTES, NodeMeta::decode)?;
+        let (vote_file, vote) = open_slots(&*disk, &Paths::vote(directory), VOTE_SLOT_BYTES, Vote::decode)?;
         let mended_slots: Vec<SlotDamage> =
             [&meta, &vote_file].into_iter().filter_map(|file| file.mended().cloned()).collect();
         let counters = Arc::new(Counters::default());
@@ -206,18 +256,17 @@ impl Engine {
         if matches!(opened.decision, Decision::Clean { .. }) {
             opened.store.data.expect_pages(opened.store.readers.newest().superblock.page_count)?;
         }
-        // Only now: as long as it is not known that this generation can be opened, another may be all there is.
+        // Not earlier: if this generation cannot be opened, another one may hold the only copy of the data.
         remove_other_generations(&*disk, directory, value.generation)?;
         let reserve = Arc::new(Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?);
         opened.store.journal.draw_on(reserve.clone());
-        let durable_meta = Arc::new(Mutex::new(value.clone()));
+        let checkpointed = LogLength::after(value.checkpoint.log_id);
         let core = Arc::new(Core {
             disk,
             directory: directory.to_path_buf(),
             options,
             database_id: opened.database_id,
-            meta: Mutex::new(MetaFile { slots: meta, value, durable: durable_meta.clone() }),
-            durable_meta,
+            meta: MetaFile { slots: Mutex::new(meta), durable: Mutex::new(value) },
             vote_file: Arc::new(Mutex::new(vote_file)),
             vote: Mutex::new(vote),
             store: CurrentStore::new(opened.store),
@@ -227,27 +276,27 @@ impl Engine {
             checkpoint_found_no_space: AtomicBool::new(false),
             seeding: AtomicBool::new(false),
             pins: Pins::default(),
-            purge_wish: Mutex::default(),
-            purge_unasked: AtomicBool::new(false),
-            observers: Mutex::default(),
+            purge_allowed: Mutex::default(),
+            standalone: AtomicBool::new(false),
+            checkpoint_observers: Mutex::default(),
+            applied_bytes: 0.into(),
             bell: Bell::default(),
-            plenty: Mutex::default(),
+            space_budget: Mutex::default(),
             reserve,
             failed: Mutex::default(),
             scrub: Scrub::default(),
             lock,
         });
         for slot in &mended_slots {
-            let error = StorageError::corrupted(&slot.file, slot.offset, slot.what.clone());
-            let damage = Damage::new(DamagedPart::Slot, &error, FoundBy::Recovery);
-            core.store().data.register().note_mended(&damage);
+            note_repaired_slot(&core.store(), slot, FoundBy::Recovery);
         }
-        let target = core.meta.lock().value.target.log_id;
-        let replayed = replay_onwards(&core, target, opened.commit)?;
+        if !options.fail_points.is_set("recovery.stops_before_target") {
+            apply_committed(&core, opened.commit)?;
+        }
         let report = RecoveryReport {
             decision: opened.decision,
-            replayed_frames: opened.replayed_blindly + replayed,
-            cut_bytes: opened.scan.cut_bytes,
+            replayed_frames: opened.commit.0 - checkpointed.0,
+            cut_bytes: opened.cut_bytes,
             mended_slots,
             took: started.elapsed(),
         };
@@ -255,34 +304,24 @@ impl Engine {
         if !core.options.background {
             core.tend_space(&core.store())?;
         }
-        let background = Arc::new(Background::start(&core)?);
-        let scrub = Arc::new(ScrubThread::start(&core));
-        Ok((Self { core, _background: background, _scrub: scrub }, report))
+        let threads = Arc::new(BackgroundThreads::start(&core)?);
+        Ok((Self { core, _threads: threads }, report))
     }
 }
 
-/// Takes a directory for this process.
+/// Locks a directory exclusively.
 pub(crate) fn take_lock(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
     let lock = disk.lock(&Paths::lock(directory))?.ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
     Ok(Arc::from(lock))
 }
 
-/// Keeps nodes out of a directory that this process only reads. The directory may be read-only.
+/// Locks a directory for reading, so that no node can open it. The directory may be read-only.
 pub(crate) fn take_read_lock(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
     let lock = disk.lock_to_read(&Paths::lock(directory))?.ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
     Ok(Arc::from(lock))
 }
 
-fn read_error(error: ReadError) -> StorageError {
-    match error {
-        ReadError::Storage(error) => error,
-        ReadError::Expired => unreachable!("no reader is open yet"),
-        ReadError::NoRoom(_) => unreachable!("no batch is open yet"),
-        ReadError::OtherKind(_) => unreachable!("no tree is read by its values yet"),
-    }
-}
-
-/// What a slot file that cannot be opened means: trouble of the disk may pass, and a bad or missing file does not.
+/// Classifies an error from a slot file. An I/O error may be transient; a damaged or missing file is permanent.
 fn unreadable(file: &Path, error: StorageError) -> OpenError {
     match error {
         StorageError::Io { kind, .. } if kind != std::io::ErrorKind::NotFound => error.into(),
@@ -294,59 +333,50 @@ fn bad_payload(file: &Path, what: &str) -> OpenError {
     OpenError::Meta { file: file.to_path_buf(), what: what.to_owned() }
 }
 
-/// Opens `node.meta` of a directory.
-fn open_meta(disk: &Arc<dyn Disk>, directory: &Path) -> Result<(SlotFile, NodeMeta), OpenError> {
-    let file = Paths::meta(directory);
-    let (slots, payload) = SlotFile::open(&**disk, &file, SLOT_BYTES).map_err(|error| unreadable(&file, error))?;
-    let meta = NodeMeta::decode(&payload).map_err(|what| bad_payload(&file, what))?;
-    Ok((slots, meta))
+fn open_slots<T>(
+    disk: &dyn Disk,
+    file: &Path,
+    slot_bytes: u64,
+    decode: fn(&[u8]) -> Result<T, &'static str>,
+) -> Result<(SlotFile, T), OpenError> {
+    let (slots, payload) = SlotFile::open(disk, file, slot_bytes).map_err(|error| unreadable(file, error))?;
+    Ok((slots, decode(&payload).map_err(|what| bad_payload(file, what))?))
 }
 
-/// Opens `vote` of a directory.
-fn open_vote(disk: &Arc<dyn Disk>, directory: &Path) -> Result<(SlotFile, Option<Vote>), OpenError> {
-    let file = Paths::vote(directory);
-    let (slots, payload) = SlotFile::open(&**disk, &file, VOTE_SLOT_BYTES).map_err(|error| unreadable(&file, error))?;
-    let vote = Vote::decode(&payload).map_err(|what| bad_payload(&file, what))?;
-    Ok((slots, vote))
-}
-
-/// Reads `node.meta` of a directory that no node has open, and changes nothing. `vote` must be readable, too.
+/// Reads `node.meta` of a closed directory without changing it. Also fails if `vote` is unreadable.
 pub(crate) fn read_meta(disk: &dyn Disk, directory: &Path) -> Result<NodeMeta, OpenError> {
-    let look = |file: &Path, slot_bytes| -> Result<Look, OpenError> {
-        SlotFile::look(disk, file, slot_bytes).map_err(|error| unreadable(file, error))
-    };
+    let read =
+        |file: &Path, slot_bytes| SlotFile::look(disk, file, slot_bytes).map_err(|error| unreadable(file, error));
     let (meta_file, vote_file) = (Paths::meta(directory), Paths::vote(directory));
-    let (meta, vote) = (look(&meta_file, SLOT_BYTES)?, look(&vote_file, VOTE_SLOT_BYTES)?);
+    let (meta, vote) = (read(&meta_file, SLOT_BYTES)?, read(&vote_file, VOTE_SLOT_BYTES)?);
     Vote::decode(&vote.payload).map_err(|what| bad_payload(&vote_file, what))?;
     NodeMeta::decode(&meta.payload).map_err(|what| bad_payload(&meta_file, what))
 }
 
-/// What a crash left of generations that were never switched in, or were switched out.
+/// Removes the unfinished or replaced generations that a crash left.
 pub(crate) fn remove_other_generations(
     disk: &dyn Disk,
     directory: &Path,
     keep: Generation,
 ) -> Result<(), StorageError> {
     for name in disk.list_dir(directory)? {
-        let number = name.strip_prefix('g').and_then(|rest| rest.parse::<u64>().ok());
-        if number.is_some_and(|number| number != keep.0) {
+        if parse_generation(&name).is_some_and(|generation| generation != keep) {
             disk.remove_dir_all(&directory.join(name))?;
         }
     }
     Ok(())
 }
 
-/// A store as of its target, with what recovery decided about the rest.
+/// A store at its checkpoint target, and recovery's decision about the later frames.
 pub(crate) struct OpenedStore {
     pub(crate) store: Store,
-    pub(crate) database_id: DatabaseId,
-    pub(crate) commit: Entries,
-    pub(crate) decision: Decision,
-    pub(crate) replayed_blindly: u64,
-    pub(crate) scan: Scan,
+    database_id: DatabaseId,
+    commit: LogLength,
+    decision: Decision,
+    cut_bytes: u64,
 }
 
-/// Opens the generation that `meta` names, as of its target.
+/// Opens the generation that `meta` names, and recovers it up to the checkpoint target.
 pub(crate) fn open_store(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -362,12 +392,11 @@ pub(crate) fn open_store(
     if let Some(damage) = &scan.damage {
         return Err(OpenError::JournalDamaged { directory: directory.to_path_buf(), what: format!("{damage:?}") });
     }
-    let decision = decide(&observe(meta, &journal, &scan));
+    let frame_at = |wanted: LogId| journal.log_id(wanted.index).zip(journal.chain(wanted.index));
+    let decision = decide(&Observed::new(meta, scan.first, journal.last(), scan.highest_commit, frame_at));
     let commit = match decision {
         Decision::Clean { commit } | Decision::FinishCheckpoint { commit, .. } => commit,
-        Decision::Damaged(damage) => {
-            return Err(OpenError::Damaged { directory: directory.to_path_buf(), damage });
-        }
+        Decision::Damaged(damage) => return Err(OpenError::Damaged { directory: directory.into(), damage }),
     };
     let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Write, options.map_bytes)?
         .rechecking(options.recheck_pages);
@@ -375,74 +404,36 @@ pub(crate) fn open_store(
     let blind = matches!(decision, Decision::FinishCheckpoint { .. })
         && !options.fail_points.is_set("recovery.stops_before_target");
     let (view, images) = if blind {
-        let replayed = replay_blindly(&data, &journal, &meta.checkpoint, &meta.target, &options.fail_points)?;
-        (replayed.view, replayed.images)
+        replay_blindly(&data, &journal, &meta.checkpoint, &meta.target, &options.fail_points)?
     } else {
         let page = data.read(PageNumber(0))?;
-        let superblock =
-            Superblock::decode(&page).map_err(|what| StorageError::corrupted(data.path(), 0, what.to_owned()))?;
+        let superblock = Superblock::decode(&page).map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
         if superblock.txn_id != meta.checkpoint.txn_id {
             let what =
                 format!("page 0 is of txn {}, and the checkpoint of {}", superblock.txn_id, meta.checkpoint.txn_id);
             return Err(StorageError::corrupted(data.path(), 0, what).into());
         }
-        (View { applied: meta.checkpoint.clone(), superblock }, std::collections::BTreeMap::new())
+        (View { applied: meta.checkpoint.clone(), superblock }, BTreeMap::new())
     };
     let database_id = view.superblock.database_id;
     let txn_id = view.applied.txn_id;
-    let replayed_blindly = Entries::through(index(&meta.target)).0 - Entries::through(index(&meta.checkpoint)).0;
     let home = Home { generation: meta.generation, directory: home, lock };
     let store = Store::new(home, data, journal, view, counters, limits, meta.checkpoint.txn_id);
     for (number, image) in images {
         store.versions.push(number, txn_id, image);
     }
-    Ok(OpenedStore { store, database_id, commit, decision, replayed_blindly, scan })
+    Ok(OpenedStore { store, database_id, commit, decision, cut_bytes: scan.cut_bytes })
 }
 
-fn index(state: &AppliedState) -> Option<calamus_disk::ids::LogIndex> {
-    state.log_id.map(|log_id| log_id.index)
-}
-
-fn observe(meta: &NodeMeta, journal: &Journal, scan: &Scan) -> Observed {
-    let fits = |state: &AppliedState| match state.log_id {
-        // The chain value says it all of a frame that was written; but not of a log id that never was.
-        Some(log_id) => {
-            let found = journal.log_id(log_id.index).zip(journal.chain(log_id.index));
-            found.map(|found| found == (log_id, state.chain))
-        }
-        // Before the first frame no journal is needed to tell.
-        None => Some(state.chain == CHAIN_START),
-    };
-    Observed {
-        checkpoint: Entries::through(index(&meta.checkpoint)),
-        target: Entries::through(index(&meta.target)),
-        journal_start: Entries::through(scan.first.previous.map(|log_id| log_id.index)),
-        journal_end: Entries::through(journal.last().map(|log_id| log_id.index)),
-        committed: Entries::through(scan.highest_commit),
-        chain_fits_checkpoint: fits(&meta.checkpoint),
-        chain_fits_target: fits(&meta.target),
-    }
-}
-
-/// Applies the frames behind the target that are known committed, with checkpoints in between where memory asks for them.
-pub(crate) fn replay_onwards(
-    core: &Core,
-    target: Option<calamus_disk::ids::LogId>,
-    commit: Entries,
-) -> Result<u64, OpenError> {
+/// Applies the frames from the checkpoint target to `commit`. Runs a checkpoint whenever page versions fill their memory.
+fn apply_committed(core: &Core, commit: LogLength) -> Result<(), OpenError> {
     let store = core.store();
-    let from = if core.options.fail_points.is_set("recovery.stops_before_target") {
-        Entries::through(store.head.lock().view.applied.log_id.map(|log_id| log_id.index))
-    } else {
-        Entries::through(target.map(|log_id| log_id.index))
-    };
-    let commit = if core.options.fail_points.is_set("recovery.stops_before_target") { from } else { commit };
-    for_each_frame::<OpenError>(&store.journal, from.0, commit.0, |frame| {
+    let from = LogLength::after(core.meta.lock().value.target.log_id);
+    for_each_frame(&store.journal, from.0, commit.0, |frame| {
         store.apply(frame)?;
         if store.versions.bytes() >= core.options.version_bytes_limit {
             core.checkpoint()?;
         }
         Ok(())
-    })?;
-    Ok(commit.0 - from.0)
+    })
 }

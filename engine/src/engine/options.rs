@@ -1,4 +1,4 @@
-//! What an embedding program can set.
+//! The engine's options.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use crate::journal::JournalOptions;
 use crate::space::SpaceOptions;
 use crate::tree::btree::SplitPolicy;
 
-/// Sizes and bounds of an engine. The defaults suit a server with a gigabyte of memory and more.
+/// Sizes and limits of an engine. The defaults suit a server with at least a gigabyte of memory.
 ///
-/// Begin with the defaults and set what should differ. Options may be added, so a program cannot name them all:
+/// Later versions may add options, so start with the defaults and set individual fields:
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -32,31 +32,36 @@ use crate::tree::btree::SplitPolicy;
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct EngineOptions {
-    /// The journal's.
+    /// The options of the journal.
     pub journal: JournalOptions,
     /// A checkpoint starts when the journal has grown by this many bytes since the last one.
     pub checkpoint_journal_bytes: u64,
-    /// A checkpoint starts when page versions take half of this many bytes of memory; at this many no batch begins until
-    /// a checkpoint has caught up, unless a reader is in the way; at half as many again, readers that are in the way are
-    /// expired. Half of it should be what a checkpoint interval of journal changes: what is written again before the
-    /// checkpoint reaches the data file once.
+    /// The memory limit for page versions, in bytes.
+    ///
+    /// - At half the limit, a checkpoint starts.
+    /// - At the limit, new batches wait for the checkpoint, unless a reader blocks it.
+    /// - At 1.5 times the limit, the readers that block it expire.
+    ///
+    /// Half the limit should hold the pages that change in one checkpoint interval. A page that changes repeatedly is
+    /// then written to the data file only once.
     pub version_bytes_limit: usize,
-    /// Bytes of journal kept below the checkpoint, for followers that are behind and for change feeds.
+    /// Bytes of journal kept before the checkpoint, for lagging followers and change feeds.
     pub retention_bytes: u64,
-    /// What is kept of the disk for the day that it is full.
+    /// The reserve and the thresholds for a nearly full disk.
     pub space: SpaceOptions,
-    /// How much of the data file is mapped, in bytes: address space, and no memory. Pages behind it are read, which is
-    /// slower. Where the process may not have so many addresses, it is less.
+    /// Bytes of the data file to map. This costs address space, not memory. Pages beyond the map are read with system
+    /// calls, which is slower. The engine maps less if the address space is limited.
     pub map_bytes: u64,
-    /// Whether a page of the data file is verified whenever it is read after a few milliseconds without, and not only the first
-    /// time. That finds a page that the kernel has evicted and read back damaged, and costs a hash of 8 KiB. Nodes have it on.
+    /// Whether to verify a mapped page again when it has not been read for a few milliseconds. Otherwise only the first
+    /// read verifies it. This detects a page that the kernel evicted and read back damaged, at the cost of hashing 8
+    /// KiB. Server nodes enable it.
     pub recheck_pages: bool,
-    /// Whether the engine runs checkpoints by itself, on a thread of its own. Deterministic tests call them.
+    /// Whether a background thread runs checkpoints. Deterministic tests run them explicitly instead.
     pub background: bool,
-    /// How many bytes a second the scrub reads at most, see [`crate::engine::scrub`]; 0 for no scrub but by
-    /// [`Engine::scrub_now`](crate::Engine::scrub_now). Needs `background`.
+    /// The maximum read rate of the [scrub](crate::engine::scrub). With 0, or without `background`, only
+    /// [`Engine::scrub_now`](crate::Engine::scrub_now) scrubs.
     pub scrub_bytes_per_second: u64,
-    /// How long a pass of the scrub takes, unless it must go faster than it may.
+    /// The target duration of a scrub pass. The maximum read rate may lengthen it.
     pub scrub_pass: Duration,
     /// How full the left page of a split gets, in percent. Replicas need not agree on it: only the leader splits.
     pub split_percent: u8,

@@ -9,7 +9,7 @@ use calamus_disk::{CountingDisk, RealDisk};
 
 use super::EngineOptions;
 use crate::Database;
-use crate::engine::checkpoint::pieces::Speed;
+use crate::engine::checkpoint::Speed;
 
 const TREE: &str = "t";
 

@@ -1,76 +1,81 @@
-//! Pins: the journal is kept for whoever reads it, but not at any price.
+//! Purging recycles journal segments. A frame is kept while the checkpoint, the consensus layer, the retention or a pin
+//! needs it.
 //!
-//! A pin has a name, for people; it names the first frame that must stay, and how many bytes of journal up to the
-//! checkpoint it may keep. When it keeps more it is lost: it holds nothing from then on, and its owner is told so when it
-//! looks, before it relies on the journal again. So a reader that stopped reading never fills the disk.
+//! A pin keeps the journal from a given frame on, up to a size limit. A pin that exceeds its limit is lost and keeps
+//! nothing, so a stalled reader cannot fill the disk. The owner must check the pin before it relies on the journal.
 //!
-//! Pins are of this process: they are not on disk, and after a restart the journal is kept for the retention alone. One
-//! that must outlive a restart is made again by whom it is for, who knows how far he has come; should the frames be gone
-//! by then, he is told.
+//! Pins are not on disk. After a restart the owner takes a new one from its saved position, and gets an error if the
+//! frames are gone.
 //!
-//! Locks: the store, then the pins, then `node.meta`. The lock on the pins is held from the look at them to the end of the purge that follows it: so a pin that was given
-//! names frames that are there, and no purge that looked before it takes them.
+//! Lock order: the store, the pins, `node.meta`. A purge holds the pins' lock from reading them until it ends. So it
+//! cannot remove the frames of a concurrently created pin.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use calamus_disk::ids::{Generation, LogIndex};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Generation, LogId, LogIndex};
 use parking_lot::Mutex;
 
+use super::log::journal_distance;
 use super::{Core, Engine};
+use crate::space::SpaceLevel;
 use crate::store::{AppliedState, Store};
 
-/// A pin, for a list of them.
+/// Describes a pin. See [`Engine::pins`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PinInfo {
-    /// What its owner called it. Several may have one name.
+    /// The name that the owner chose. It need not be unique.
     pub name: String,
     /// The first frame that it keeps.
     pub from: LogIndex,
-    /// The journal that it keeps: from its frame to the finished checkpoint, in bytes.
+    /// Bytes of journal from its first frame to the finished checkpoint.
     pub held_bytes: u64,
-    /// At more than this it is lost.
+    /// The pin is lost when it holds more bytes than this.
     pub max_bytes: u64,
 }
 
-/// Why a pin keeps nothing.
+/// Why a pin was rejected or lost.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PinError {
     /// The frame is purged already.
-    #[error("the pin {name:?} cannot keep frame {from}: the journal begins with frame {oldest}; begin there, or anew")]
+    #[error(
+        "the pin {name:?} cannot keep frame {from}: the journal begins with frame {oldest}; start there, or from a copy of the data"
+    )]
     Purged {
         /// The pin's name.
         name: String,
-        /// The first frame that it was to keep.
+        /// The requested frame.
         from: LogIndex,
-        /// The first frame that there is.
+        /// The oldest frame in the journal.
         oldest: LogIndex,
     },
-    /// It kept more than it may.
+    /// The pin exceeded its size limit.
     #[error(
         "the pin {name:?} was lost: it kept {held_bytes} bytes of journal from frame {from} on, and may keep {max_bytes}; \
-         begin anew, and read faster or allow it more"
+         start again, and read faster or raise the limit"
     )]
     Overrun {
         /// The pin's name.
         name: String,
         /// The first frame that it kept.
         from: LogIndex,
-        /// What it kept.
+        /// The bytes of journal that it kept.
         held_bytes: u64,
-        /// What it may.
+        /// Its limit, in bytes.
         max_bytes: u64,
     },
-    /// The node was seeded, and its new journal begins behind the frame.
+    /// The node was seeded, and its new journal starts after the pinned frame.
     #[error("the pin {name:?} was lost: the node was seeded, and its journal begins with frame {oldest}, not {from}")]
     Replaced {
         /// The pin's name.
         name: String,
         /// The first frame that it kept.
         from: LogIndex,
-        /// The first frame that there is now.
+        /// The oldest frame in the new journal.
         oldest: LogIndex,
     },
 }
@@ -78,18 +83,18 @@ pub enum PinError {
 struct Pinned {
     name: String,
     generation: Generation,
-    /// It goes along when the node is seeded. Else it keeps the frames of its generation, whose files its owner holds.
-    goes_along: bool,
+    /// Whether the pin moves to the new generation after seeding. If not, its owner keeps the old generation's files
+    /// open.
+    migrates: bool,
     from: LogIndex,
     max_bytes: u64,
     lost: Option<PinError>,
 }
 
 impl Pinned {
-    fn held_bytes(&self, store: &Store, checkpointed: LogIndex) -> u64 {
-        let (start, end) = (store.journal.position(self.from), store.journal.position(checkpointed));
-        // Nothing stands behind the checkpoint that a purge could take.
-        end.zip(start).map_or(0, |(end, start)| end.0.saturating_sub(start.0))
+    /// Frames after the checkpoint do not count, because they cannot be purged anyway.
+    fn held_bytes(&self, store: &Store, checkpointed: Option<LogId>) -> u64 {
+        journal_distance(store, self.from, checkpointed).unwrap_or(0)
     }
 
     fn holds_in(&self, store: &Store) -> bool {
@@ -97,44 +102,54 @@ impl Pinned {
     }
 }
 
-type All = BTreeMap<u64, Pinned>;
+type PinsById = BTreeMap<u64, Pinned>;
 
 /// All pins of an engine.
 #[derive(Clone, Default)]
-pub(crate) struct Pins(Arc<Mutex<All>>);
+pub(crate) struct Pins(Arc<Mutex<PinsById>>);
 
 impl Pins {
-    fn add(&self, all: &mut All, pinned: Pinned) -> Pin {
+    fn add(&self, all: &mut PinsById, pinned: Pinned) -> Pin {
         let id = all.keys().next_back().map_or(0, |last| last + 1);
         all.insert(id, pinned);
         Pin { pins: self.clone(), id }
     }
 
-    /// Hands `purge` the first frame that a pin keeps in this store, whose finished checkpoint is at `checkpointed`. No
-    /// pin comes before it has returned. Pins that keep more than they may are lost.
-    pub(crate) fn while_held<T>(
+    fn add_at(
         &self,
         store: &Store,
-        checkpointed: LogIndex,
-        purge: impl FnOnce(Option<LogIndex>) -> T,
-    ) -> T {
+        name: &str,
+        from: LogIndex,
+        max_bytes: u64,
+        migrates: bool,
+    ) -> Result<Pin, PinError> {
+        let mut all = self.0.lock();
+        let (oldest, name) = (store.journal.first_kept().next_index(), name.to_owned());
+        if from < oldest {
+            return Err(PinError::Purged { name, from, oldest });
+        }
+        Ok(self.add(&mut all, Pinned { name, generation: store.generation, migrates, from, max_bytes, lost: None }))
+    }
+
+    /// Marks the pins over their limit as lost, then calls `purge` with the first pinned frame. Blocks new pins meanwhile.
+    fn while_held<T>(&self, store: &Store, checkpointed: LogId, purge: impl FnOnce(Option<LogIndex>) -> T) -> T {
         let mut all = self.0.lock();
         for pinned in all.values_mut().filter(|pinned| pinned.holds_in(store)) {
-            let held_bytes = pinned.held_bytes(store, checkpointed);
+            let held_bytes = pinned.held_bytes(store, Some(checkpointed));
             if held_bytes > pinned.max_bytes {
                 let (name, from, max_bytes) = (pinned.name.clone(), pinned.from, pinned.max_bytes);
                 let error = PinError::Overrun { name, from, held_bytes, max_bytes };
-                tracing::warn!(%error, "the journal is not kept any longer for a reader of it");
+                tracing::warn!(%error, "a pin exceeded its limit and no longer keeps the journal");
                 pinned.lost = Some(error);
             }
         }
         purge(all.values().filter(|pinned| pinned.holds_in(store)).map(|pinned| pinned.from).min())
     }
 
-    /// Another generation takes the place of the one in use. The caller keeps the journals as they are.
+    /// Moves the pins to a new generation. The caller prevents concurrent changes to both journals.
     pub(crate) fn go_along(&self, from: Generation, to: &Store) {
         let oldest = to.journal.first_kept().next_index();
-        for pinned in self.0.lock().values_mut().filter(|pinned| pinned.goes_along && pinned.generation == from) {
+        for pinned in self.0.lock().values_mut().filter(|pinned| pinned.migrates && pinned.generation == from) {
             pinned.generation = to.generation;
             if pinned.from < oldest && pinned.lost.is_none() {
                 pinned.lost = Some(PinError::Replaced { name: pinned.name.clone(), from: pinned.from, oldest });
@@ -143,7 +158,7 @@ impl Pins {
     }
 }
 
-/// Keeps the journal from a frame on, as long as it lives and is not lost. See [`Engine::pin`].
+/// Keeps the journal from a given frame on, until the pin is dropped or lost. See [`Engine::pin`].
 #[must_use = "it keeps nothing once it is dropped"]
 pub struct Pin {
     pins: Pins,
@@ -151,50 +166,43 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// Pins the journal of `store`, the current one, from the first frame behind the finished checkpoint on. Returns the
-    /// pin and that checkpoint. The caller keeps the generation from changing, and holds the store.
+    /// Pins the frames after the finished checkpoint, and returns that checkpoint too. `store` must be the current
+    /// store. The caller holds it and prevents a concurrent generation switch.
     pub(crate) fn behind_checkpoint(core: &Core, store: &Store, name: &str, max_bytes: u64) -> (Self, AppliedState) {
         let mut all = core.pins.0.lock();
-        let checkpoint = core.meta.lock().value.checkpoint.clone();
-        let from = LogIndex(checkpoint.log_id.map_or(0, |log_id| log_id.index.0 + 1));
+        let checkpoint = core.meta.lock().value.checkpoint;
+        let from = checkpoint.log_end().next_index();
         let (name, generation) = (name.to_owned(), store.generation);
-        let pinned = Pinned { name, generation, goes_along: false, from, max_bytes, lost: None };
+        let pinned = Pinned { name, generation, migrates: false, from, max_bytes, lost: None };
         (core.pins.add(&mut all, pinned), checkpoint)
     }
 
-    /// As [`Self::behind_checkpoint`], from a frame on that the journal may still reach back to. The caller keeps the
-    /// generation from changing, and holds the store.
+    /// Like [`Self::behind_checkpoint`], but pins the frames starting at `from`.
     pub(crate) fn at(core: &Core, store: &Store, name: &str, from: LogIndex, max_bytes: u64) -> Result<Self, PinError> {
-        let mut all = core.pins.0.lock();
-        let (oldest, name) = (store.journal.first_kept().next_index(), name.to_owned());
-        if from < oldest {
-            return Err(PinError::Purged { name, from, oldest });
-        }
-        let pinned = Pinned { name, generation: store.generation, goes_along: false, from, max_bytes, lost: None };
-        Ok(core.pins.add(&mut all, pinned))
+        core.pins.add_at(store, name, from, max_bytes, false)
     }
 
-    /// Says whether it still keeps what it names.
+    /// Checks that the pin still keeps its frames.
     ///
     /// # Errors
-    /// Why it was lost.
+    /// If the pin was lost.
     pub fn check(&self) -> Result<(), PinError> {
         self.pins.0.lock()[&self.id].lost.clone().map_or(Ok(()), Err)
     }
 
-    /// The first frame that it keeps.
+    /// The first pinned frame.
     #[must_use]
     pub fn from(&self) -> LogIndex {
         self.pins.0.lock()[&self.id].from
     }
 
-    /// Lets go of the frames before `from`, and keeps those behind. Never goes back.
+    /// Releases the frames before `from`. A pin never moves backwards.
     ///
     /// # Errors
-    /// Why it was lost.
+    /// If the pin was lost.
     pub fn advance(&self, from: LogIndex) -> Result<(), PinError> {
         let mut all = self.pins.0.lock();
-        let pinned = all.get_mut(&self.id).expect("as long as this lives");
+        let pinned = all.get_mut(&self.id).expect("registered until the pin is dropped");
         pinned.from = pinned.from.max(from);
         pinned.lost.clone().map_or(Ok(()), Err)
     }
@@ -207,9 +215,31 @@ impl Drop for Pin {
 }
 
 impl Engine {
-    /// Keeps the journal from frame `from` on from being recycled, until the pin is dropped, or until it keeps more than
-    /// `max_bytes` up to the finished checkpoint: then it is lost, and [`Pin::check`] says so. The frame may be one that
-    /// is still to come. Pins are not on disk: after a restart there are none.
+    /// Allows the engine to purge the frames up to `upto`. It does so in the background, as far as the checkpoint, the
+    /// pins and the retention permit.
+    pub fn purge(&self, upto: LogId) -> Result<(), StorageError> {
+        let mut allowed = self.core.purge_allowed.lock();
+        if allowed.is_none_or(|old| old.index < upto.index) {
+            *allowed = Some(upto);
+        }
+        Ok(())
+    }
+
+    /// Declares that there is no consensus layer. Only the checkpoint, the pins and the retention then limit purging.
+    pub(crate) fn purge_unasked(&self) {
+        self.core.standalone.store(true, Ordering::Relaxed);
+    }
+
+    /// The last frame that the checkpoint, the pins and the retention allow the consensus layer to purge.
+    #[must_use]
+    pub fn purge_limit(&self) -> Option<LogId> {
+        let store = self.core.store();
+        self.core.with_purge_bound(&store, |bound| store.journal.log_id(bound))?
+    }
+
+    /// Prevents purging of the frames starting at `from`, which may be a future frame, until the pin is dropped. If the
+    /// pin keeps more than `max_bytes` before the finished checkpoint, it is lost and [`Pin::check`] fails. Pins do not
+    /// survive a restart.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -226,26 +256,16 @@ impl Engine {
     /// ```
     ///
     /// # Errors
-    /// [`PinError::Purged`] if the journal begins behind `from`.
+    /// [`PinError::Purged`] if the journal starts after `from`.
     pub fn pin(&self, name: &str, from: LogIndex, max_bytes: u64) -> Result<Pin, PinError> {
-        self.core.store.with(|store| {
-            let mut all = self.core.pins.0.lock();
-            let oldest = store.journal.first_kept().next_index();
-            let name = name.to_owned();
-            if from < oldest {
-                return Err(PinError::Purged { name, from, oldest });
-            }
-            let generation = store.generation;
-            let pinned = Pinned { name, generation, goes_along: true, from, max_bytes, lost: None };
-            Ok(self.core.pins.add(&mut all, pinned))
-        })
+        self.core.store.with(|store| self.core.pins.add_at(store, name, from, max_bytes, true))
     }
 
-    /// The pins that keep something, oldest first.
+    /// The active pins, oldest first.
     #[must_use]
     pub fn pins(&self) -> Vec<PinInfo> {
         let store = self.core.store();
-        let checkpointed = self.checkpointed().log_id.map_or(LogIndex(0), |log_id| log_id.index);
+        let checkpointed = self.core.meta.checkpoint_id();
         let all = self.core.pins.0.lock();
         let holding = all.values().filter(|pinned| pinned.holds_in(&store));
         let info = |pinned: &Pinned| PinInfo {
@@ -256,4 +276,40 @@ impl Engine {
         };
         holding.map(info).collect()
     }
+}
+
+impl Core {
+    /// Recycles the journal segments that are no longer needed.
+    pub(crate) fn purge_journal(&self, store: &Store) -> Result<(), StorageError> {
+        let unlimited = self.standalone.load(Ordering::Relaxed).then_some(LogIndex(u64::MAX));
+        let Some(allowed) = unlimited.or(self.purge_allowed.lock().map(|last| last.index)) else { return Ok(()) };
+        self.with_purge_bound(store, |bound| store.journal.purge(bound.min(allowed)).map(drop)).unwrap_or(Ok(()))
+    }
+
+    /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention needs, if there is one.
+    fn with_purge_bound<T>(&self, store: &Store, purge: impl FnOnce(LogIndex) -> T) -> Option<T> {
+        let checkpointed = self.meta.checkpoint_id()?;
+        // Retention only makes catching up cheaper. Give it up rather than reject writes indefinitely.
+        let retention = match self.space(store).level {
+            SpaceLevel::Normal | SpaceLevel::NoGrowth => self.options.retention_bytes,
+            SpaceLevel::DeletesOnly | SpaceLevel::Full => 0,
+        };
+        let kept = retained_from(store, checkpointed.index, retention)?;
+        self.pins.while_held(store, checkpointed, |pinned| {
+            let kept = pinned.map_or(kept, |pinned| kept.min(pinned));
+            kept.0.checked_sub(1).map(|before| purge(LogIndex(before).min(checkpointed.index)))
+        })
+    }
+}
+
+/// The first frame that starts at most `bytes` before the frame `checkpointed`.
+fn retained_from(store: &Store, checkpointed: LogIndex, bytes: u64) -> Option<LogIndex> {
+    let end = store.journal.position(checkpointed)?;
+    let (mut low, mut high) = (store.journal.first_kept().next_index().0, checkpointed.0);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        let position = store.journal.position(LogIndex(middle))?;
+        if end.0 - position.0 > bytes { low = middle + 1 } else { high = middle }
+    }
+    Some(LogIndex(low))
 }

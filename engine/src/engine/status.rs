@@ -1,19 +1,19 @@
-//! What an engine says about itself.
+//! The engine's counters and gauges.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use calamus_disk::ids::{Generation, LogId, LogIndex};
+use calamus_disk::ids::Generation;
 
 use super::Engine;
+use super::log::journal_distance;
 use crate::engine::scrub::ScrubStatus;
 use crate::space::Space;
 use crate::space::patience::Shortage;
-use crate::store::Store;
 use crate::store::damage::DamageCounts;
 use crate::store::versions::ReaderInfo;
 
-/// Counters and gauges; sizes in bytes, counters since the engine was opened.
+/// Counters and gauges. Sizes are in bytes. Counters start at 0 when the engine opens.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct EngineStatus {
@@ -21,7 +21,7 @@ pub struct EngineStatus {
     pub generation: Generation,
     /// Length of the data file in pages, as of the applied state.
     pub page_count: u64,
-    /// Free pages among them; `None` where nothing was executed here since the last decoded record.
+    /// Free pages in the data file; `None` if this node has executed nothing since it last decoded a record.
     pub free_pages: Option<u64>,
     /// Journal kept on disk.
     pub journal_bytes: u64,
@@ -35,18 +35,18 @@ pub struct EngineStatus {
     pub staged_bytes: usize,
     /// Bytes queued for the journal and not yet durable.
     pub queued_bytes: usize,
-    /// Appends, cuts, votes and checkpoints that wait for what the journal is writing.
+    /// Appends, truncations, votes and checkpoints that wait in the journal's queue.
     pub queued_jobs: usize,
-    /// How long the oldest of them has waited.
+    /// How long the oldest queued job has waited.
     pub pending_sync_age: Option<Duration>,
-    /// Transactions that are applied and not in the finished checkpoint. Checkpoints skip no page: one that a reader holds
-    /// back ends at that reader's snapshot, and this is what is behind it.
+    /// Transactions applied after the finished checkpoint. A checkpoint ends at the oldest reader's snapshot, so an old
+    /// reader increases this lag.
     pub checkpoint_lag_txns: u64,
     /// Bytes of journal from the finished checkpoint to the applied state.
     pub checkpoint_lag_bytes: u64,
     /// Finished checkpoints.
     pub checkpoints: u64,
-    /// Changes to trees by executing operations; 0 on a node that only followed.
+    /// Tree changes made by executing operations; 0 on a node that has only been a follower.
     pub tree_mutations: u64,
     /// Records that changed nothing because they did not build on the applied state.
     pub void_records: u64,
@@ -54,22 +54,21 @@ pub struct EngineStatus {
     pub published_records: u64,
     /// Records decoded from their bytes.
     pub decoded_records: u64,
-    /// How the disk is.
+    /// The disk space.
     pub space: Space,
-    /// What was accepted waits for something that the machine is short of, as [`Self::waits_for`] says. It is no sync that
-    /// hangs.
+    /// Whether accepted writes wait for the resource in [`Self::waits_for`], rather than for a stalled sync.
     pub starved: bool,
-    /// What the journal waits for: space, once the reserve is used up, too; open files; memory.
+    /// The resource that the journal waits for: disk space (once the reserve is used up), file descriptors or memory.
     pub waits_for: Option<Shortage>,
     /// Open readers.
     pub readers: usize,
-    /// The oldest of them.
+    /// The oldest open reader.
     pub oldest_reader: Option<ReaderInfo>,
-    /// What was found damaged on disk.
+    /// Damage found on disk.
     pub damage: DamageCounts,
-    /// How far the scrub is.
+    /// The progress of the scrub.
     pub scrub: ScrubStatus,
-    /// Why nothing is written any more, after a failed write or sync: the node must stop taking part.
+    /// The failed write or sync that stopped all writing. The node must then leave the consensus.
     pub failed: Option<String>,
 }
 
@@ -80,7 +79,7 @@ impl Engine {
         let core = &self.core;
         let store = core.store();
         let staged = store.staged();
-        let checkpoint = core.durable_meta.lock().checkpoint.clone();
+        let checkpoint = core.meta.checkpoint();
         let (page_count, free_pages, applied) = {
             let head = store.head.lock();
             let free = head.allocator.as_ref().map(|allocator| u64::from(allocator.free_pages()));
@@ -103,7 +102,8 @@ impl Engine {
             queued_jobs: journal.queued_jobs,
             pending_sync_age: store.journal.oldest_pending(),
             checkpoint_lag_txns: applied.txn_id.0.saturating_sub(checkpoint.txn_id.0),
-            checkpoint_lag_bytes: lag_bytes(&store, checkpoint.log_id, applied.log_id),
+            checkpoint_lag_bytes: journal_distance(&store, checkpoint.log_end().next_index(), applied.log_id)
+                .unwrap_or(0),
             checkpoints: count(&core.counters.checkpoints),
             tree_mutations: count(&core.counters.tree_mutations),
             void_records: count(&core.counters.void_records),
@@ -115,18 +115,8 @@ impl Engine {
             readers: store.readers.count(),
             oldest_reader: store.readers.oldest(),
             damage: store.data.register().counts(),
-            scrub: core.scrub.status(core),
+            scrub: self.scrub_status(),
             failed: failed.map(|error| error.to_string()),
         }
-    }
-}
-
-/// Bytes of journal behind the frame `from`, up to where the frame `to` begins; what is not written yet does not count.
-fn lag_bytes(store: &Store, from: Option<LogId>, to: Option<LogId>) -> u64 {
-    let first = LogIndex(from.map_or(0, |log_id| log_id.index.0 + 1));
-    let position = |index| store.journal.position(index);
-    match (position(first), to.and_then(|log_id| position(log_id.index))) {
-        (Some(first), Some(last)) => last.0.saturating_sub(first.0),
-        _ => 0,
     }
 }

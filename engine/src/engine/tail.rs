@@ -1,12 +1,11 @@
-//! A reader that follows the journal's end: it waits for committed frames, and shows each once, in order.
+//! A tail follows the end of the journal and returns each committed frame once, in order.
 //!
-//! It shows no frame that could still go: only those that are applied here, so that no cut takes them, and durable here, so
-//! that no power cut does. It reads through the journal's index like everybody else, so segments that are begun, recycled
-//! or cut behind its back are no business of its own; and when the node is seeded it goes on in the journal of the new
-//! generation, at the frame where it was, if that one has it and is of the history that it read.
+//! It returns only frames that are applied and durable on this node, so neither truncation nor a power cut can undo
+//! them. It reads through the journal's index, so new, recycled and truncated segments do not affect it. After seeding,
+//! it continues in the new generation's journal, if that journal has the next frame and the same history.
 //!
-//! It keeps nothing: frames that are purged before it has read them are gone, and it says so. Whoever must not miss one
-//! pins the journal at its place, and advances the pin as he reads ([`Engine::pin`]).
+//! A tail does not prevent purging; it reports an error if its next frame is gone. A caller that must not miss a frame
+//! pins the journal and advances the pin as it reads ([`Engine::pin`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,58 +19,58 @@ use super::{Core, Engine};
 use crate::journal::frame::Frame;
 use crate::journal::{Journal, Waited};
 
-/// How much is read at a time, in bytes.
+/// Bytes of frames per read.
 const READ_BYTES: usize = 1 << 20;
 
 /// Follows the journal's end. See [`Engine::tail`].
 pub struct JournalTail {
     core: Arc<Core>,
     next: LogIndex,
-    /// The chain value after the frame before `next`, once one was read.
+    /// The chain value after the last returned frame.
     chain: Option<u64>,
     ready: VecDeque<Frame>,
     closed: Arc<AtomicBool>,
 }
 
-/// Ends a [`JournalTail`] that may be waiting, from any thread.
+/// Closes a [`JournalTail`] from any thread, even while it waits.
 #[derive(Clone)]
 pub struct TailCloser {
     core: Arc<Core>,
     closed: Arc<AtomicBool>,
 }
 
-/// What a [`JournalTail`] has to say. Exhaustive: a wait for a frame ends in no fourth way.
+/// The result of waiting for a frame. The enum is exhaustive because a wait has no other outcome.
 #[derive(Clone, Debug)]
 pub enum TailNext {
     /// The next frame.
     Frame(Frame),
-    /// There was none in time.
+    /// No frame was committed before the timeout.
     TimedOut,
-    /// It was closed, or the engine was: there will be none.
+    /// The tail or the engine is closed.
     Closed,
 }
 
-/// Why a [`JournalTail`] cannot go on.
+/// Why a [`JournalTail`] cannot continue.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TailError {
     /// The frame was purged before it was read.
     #[error(
         "frame {next} is no longer in the journal, which begins with frame {oldest}; begin again from a copy of the data, \
-         and pin the journal before it is made"
+         and pin the journal before taking the copy"
     )]
     Purged {
-        /// The frame that was next.
+        /// The frame that the tail needs.
         next: LogIndex,
-        /// The first one that there is.
+        /// The oldest frame in the journal.
         oldest: LogIndex,
     },
-    /// The node was seeded with another history than the one that was read.
+    /// The node was seeded with a different history.
     #[error(
         "the node was seeded, and frame {next} does not follow what was read before; begin again from a copy of the data"
     )]
     OtherHistory {
-        /// The frame that was next.
+        /// The frame that the tail needs.
         next: LogIndex,
     },
     /// The journal failed, or cannot be read.
@@ -80,8 +79,8 @@ pub enum TailError {
 }
 
 impl Engine {
-    /// A reader of the committed frames from `from` on, that waits for those to come. It reads what a batch of
-    /// transactions became: see [`crate::store::record`].
+    /// Returns a reader of the committed frames, starting at `from`, that waits for new frames.
+    /// [`crate::store::record`] describes their payload.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -114,36 +113,36 @@ impl Engine {
 }
 
 impl JournalTail {
-    /// The index of the frame that comes next.
+    /// The index of the next frame.
     #[must_use]
     pub fn position(&self) -> LogIndex {
         self.next
     }
 
-    /// What ends this reader from another thread.
+    /// Returns a handle that closes this tail from another thread.
     #[must_use]
     pub fn closer(&self) -> TailCloser {
         TailCloser { core: self.core.clone(), closed: self.closed.clone() }
     }
 
-    /// The next frame; waits until it is committed. `None` when this reader was closed, or the engine and all its frames
-    /// were read.
+    /// Waits for the next committed frame. Returns `None` if the tail is closed, or if the engine is closed and all
+    /// frames have been read.
     ///
     /// # Errors
-    /// When the frame is gone; when the journal has failed, and all frames that stay were read.
-    #[expect(clippy::should_implement_trait, reason = "it fails, and where it can go on says the error")]
+    /// If the frame was purged. If the journal has failed, once all its committed and durable frames have been read.
+    #[expect(clippy::should_implement_trait, reason = "fallible; the error says where to resume")]
     pub fn next(&mut self) -> Result<Option<Frame>, TailError> {
         match self.wait(None)? {
             TailNext::Frame(frame) => Ok(Some(frame)),
             TailNext::Closed => Ok(None),
-            TailNext::TimedOut => unreachable!("it waits for ever"),
+            TailNext::TimedOut => unreachable!("there is no deadline"),
         }
     }
 
-    /// As [`Self::next`], but waits no longer than that. Not at all with a timeout of zero.
+    /// Like [`Self::next`], with a timeout. A timeout of zero does not wait.
     ///
     /// # Errors
-    /// As [`Self::next`].
+    /// Those of [`Self::next`].
     pub fn next_within(&mut self, timeout: Duration) -> Result<TailNext, TailError> {
         self.wait(Instant::now().checked_add(timeout))
     }
@@ -162,7 +161,7 @@ impl JournalTail {
             match journal.wait_for(self.next, deadline, || self.closed.load(Ordering::Acquire)) {
                 Waited::UpTo(end) => self.read(&journal, end)?,
                 Waited::TimedOut => return Ok(TailNext::TimedOut),
-                // A new generation is in use by now.
+                // The next iteration sees the closed flag or the new generation.
                 Waited::CalledOff | Waited::Replaced => {}
                 Waited::Ended(None) => return Ok(TailNext::Closed),
                 Waited::Ended(Some(error)) => return Err(error.into()),
@@ -170,10 +169,10 @@ impl JournalTail {
         }
     }
 
-    /// The journal in use.
+    /// The journal of the current generation.
     fn journal(&self) -> Journal {
         let store = self.core.store();
-        // What was applied when it was opened, or seeded, nobody has told it.
+        // Recovery and seeding apply frames without notifying the journal.
         let applied = store.head.lock().view.applied.log_id;
         if let Some(applied) = applied {
             store.journal.note_committed(applied.index);
@@ -190,7 +189,7 @@ impl JournalTail {
             Ok(frames) => frames,
             Err(error) => {
                 self.core.store().note_damage(&error);
-                // A purge may have come in between.
+                // A concurrent purge may have removed the frame.
                 let oldest = journal.first_kept().next_index();
                 return Err(if next < oldest { TailError::Purged { next, oldest } } else { error.into() });
             }
@@ -199,14 +198,14 @@ impl JournalTail {
         if self.chain.is_some_and(|chain| !follows(chain)) {
             return Err(TailError::OtherHistory { next });
         }
-        assert_eq!(frames.first().map(|frame| frame.log_id().index), Some(next), "a frame that stays is there");
+        assert_eq!(frames.first().map(|frame| frame.log_id().index), Some(next), "a committed frame is readable");
         self.ready.extend(frames);
         Ok(())
     }
 }
 
 impl TailCloser {
-    /// Ends the reader: it says so at its next call, and at once if it waits.
+    /// Closes the tail, and wakes it if it is waiting.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.core.store().journal.wake_followers();

@@ -1,5 +1,15 @@
-//! Whether there is room for what is to be accepted, and what is done about it when there is little. What the words mean,
-//! and why the bounds hold: [`crate::space`].
+//! The engine's part of the write path.
+//!
+//! 1. [`Engine::admit`] and its variants check that the disk has space. [`crate::space`] explains the levels and
+//!    limits.
+//! 2. On the leader, [`Engine::begin_batch`] begins a batch. Sealing the batch stages its pages and returns its record.
+//!    *A crash here* leaves nothing on disk.
+//! 3. [`Engine::append`] queues the record's frame in the journal, on the leader and on each follower. *A crash before
+//!    the callback* leaves the whole frame or nothing. After the callback the frame is durable.
+//! 4. Once the frame is committed, [`Engine::apply`] makes its pages visible. It writes nothing to disk. *After a
+//!    crash,* the frame is applied again from the log.
+//!
+//! A checkpoint copies the pages into the data file later.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -7,59 +17,175 @@ use std::time::{Duration, Instant};
 use calamus_disk::error::StorageError;
 
 use super::{Core, Engine};
+use crate::journal::frame::Frame;
+use crate::journal::{Done, Journal, Who};
 use crate::space::patience::Shortage;
 use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
-use crate::store::Store;
+use crate::store::{Applied, AppliedState, ApplyError, StagedState, Store};
+use crate::txn::{Batch, BatchError};
 
-/// Kept for what nobody asks about: entries of the consensus itself, which are some hundred bytes each. In a small journal,
-/// a part of a segment.
-const UNASKED_BYTES: u64 = 1 << 20;
+/// How long a writer waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a look that found plenty is good.
-const PLENTY: Duration = Duration::from_millis(100);
+/// Space kept for the consensus layer's own entries, which skip admission. Each has a few hundred bytes. A journal with
+/// small segments keeps less.
+const CONSENSUS_BYTES: u64 = 1 << 20;
 
-/// What may still be accepted without a look: it costs some microseconds, and a commit that waits for no disk hardly more.
-#[derive(Default)]
-pub(crate) struct Plenty {
-    left: u64,
-    looked: Option<Instant>,
-}
-
-impl Plenty {
-    /// A sixteenth of what is above the high mark and some segments: a frame takes its bytes in the data file, and no more
-    /// than thrice as many, and a segment, in the journal.
-    fn of(space: &Space, options: &SpaceOptions, segments: u64) -> Self {
-        let marks = options.reserve_bytes.saturating_add(options.high_bytes).saturating_add(segments);
-        Self { left: space.room_bytes().saturating_sub(marks) / 16, looked: Some(Instant::now()) }
-    }
-
-    /// Takes so many bytes of it, if it has them.
-    fn covers(&mut self, bytes: u64) -> bool {
-        let fresh = self.looked.is_some_and(|looked| looked.elapsed() < PLENTY);
-        let Some(left) = self.left.checked_sub(bytes).filter(|_| fresh) else { return false };
-        self.left = left;
-        true
-    }
-}
+/// How long a [`SpaceBudget`] is valid.
+const BUDGET_LIFETIME: Duration = Duration::from_millis(100);
 
 impl Engine {
-    /// How the disk is now.
-    #[must_use]
-    pub fn space(&self) -> Space {
-        self.core.space(&self.core.store())
+    /// Begins a batch on the newest staged state. Waits while another batch is open. Also waits while page versions
+    /// exceed their memory limit and a checkpoint can free some.
+    ///
+    /// # Errors
+    /// Those of [`Self::wait_for_memory`].
+    pub fn begin_batch(&self) -> Result<Batch, BatchError> {
+        self.wait_for_memory()?;
+        Batch::begin(self.core.store())
     }
 
-    /// Why not every transaction is taken now, if that is so; the level says which are. `in_flight` bytes of frames are on
-    /// their way to [`Self::append`] and count as accepted.
+    /// Like [`Self::begin_batch`], but returns `None` instead of waiting for memory. The caller can then wait with
+    /// [`Self::wait_for_memory`].
+    ///
+    /// # Errors
+    /// If a checkpoint has failed, or the newest state cannot be read.
+    pub fn try_begin_batch(&self) -> Result<Option<Batch>, BatchError> {
+        let store = self.core.store();
+        if !self.has_memory(&store)? {
+            return Ok(None);
+        }
+        Batch::begin(store).map(Some)
+    }
+
+    fn has_memory(&self, store: &Store) -> Result<bool, BatchError> {
+        if let Some(error) = self.core.failed.lock().clone() {
+            return Err(error.into());
+        }
+        store.relieve();
+        Ok(store.has_memory())
+    }
+
+    /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to begin.
+    ///
+    /// # Errors
+    /// If a checkpoint has failed, or no memory is freed in time. If a reader holds the memory, the error names it.
+    pub fn wait_for_memory(&self) -> Result<(), BatchError> {
+        let store = self.core.store();
+        let started = Instant::now();
+        loop {
+            let mut guard = store.memory_lock.lock();
+            if self.has_memory(&store)? {
+                return Ok(());
+            }
+            if !self.core.options.background || started.elapsed() >= MEMORY_TIMEOUT {
+                return Err(match store.in_the_way() {
+                    Some(reader) => BatchError::ForgottenReader {
+                        place: reader.place.to_string(),
+                        age_seconds: reader.age.as_secs(),
+                    },
+                    None => BatchError::NoMemory { bytes: store.versions.bytes() },
+                });
+            }
+            self.core.bell.ring();
+            store.memory_freed.wait_for(&mut guard, Duration::from_millis(100));
+        }
+    }
+
+    /// Drops every staged batch, so that the next batch builds on the applied state. Waits for an open batch to end.
+    pub fn drop_staged(&self) {
+        self.core.store().drop_staged();
+    }
+
+    /// The number and size of the staged batches.
+    #[must_use]
+    pub fn staged(&self) -> StagedState {
+        self.core.store().staged()
+    }
+
+    /// The chain value after the last frame. The next frame is encoded with it.
+    #[must_use]
+    pub fn last_chain(&self) -> u64 {
+        self.core.store().journal.last_chain()
+    }
+
+    /// Queues frames at the end of the log. They are readable at once, and durable when `done` runs.
+    ///
+    /// # Panics
+    /// If the frames do not continue the log.
+    pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
+        self.queue(Who::Thread, |journal| journal.queue_append(frames, done))
+    }
+
+    /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the queue itself, unless
+    /// another thread is already writing.
+    pub(crate) fn append_here(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
+        self.queue(Who::Caller, |journal| journal.queue_append(frames, done))
+    }
+
+    /// Queues a job in the current journal, then has `writer` process the queue.
+    ///
+    /// A new generation copies the old journal, and would miss a job that is queued after the copy. So the store stays
+    /// locked while `put` runs. It is unlocked before the write, because callbacks need the store too.
+    pub(super) fn queue(
+        &self,
+        writer: Who,
+        put: impl FnOnce(&Journal) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let journal = self.core.store.with(|store| put(&store.journal).map(|()| store.journal.clone()))?;
+        journal.work_off(writer);
+        Ok(())
+    }
+
+    /// Returns when every frame queued so far is durable.
+    pub(crate) fn sync_journal(&self) -> Result<(), StorageError> {
+        self.core.store().journal.sync()
+    }
+
+    /// Bytes of frames that are queued and not durable.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.core.store().journal.pending_bytes()
+    }
+
+    /// Applies the next committed frame, which makes its changes visible to new readers.
+    ///
+    /// # Errors
+    /// After any error this replica cannot continue, and the node must stop.
+    ///
+    /// # Panics
+    /// If the frame does not follow the applied state.
+    pub fn apply(&self, frame: &Frame) -> Result<Applied, ApplyError> {
+        let store = self.core.store();
+        let applied = store.apply(frame)?;
+        store.journal.note_committed(frame.log_id().index);
+        // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per interval.
+        let Core { options, applied_bytes, bell, .. } = &*self.core;
+        let bytes = frame.frame_bytes() as u64;
+        if applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= options.checkpoint_journal_bytes / 8
+            || store.versions.bytes() >= options.version_bytes_limit / 2
+        {
+            applied_bytes.store(0, Ordering::Relaxed);
+            bell.ring();
+        }
+        Ok(applied)
+    }
+
+    /// The applied state.
+    #[must_use]
+    pub fn applied(&self) -> AppliedState {
+        self.core.store().head.lock().view.applied.clone()
+    }
+
+    /// Returns the reason if some transactions are rejected for lack of space; its level says which ones. `in_flight`
+    /// counts the bytes of frames that are accepted but not yet passed to [`Self::append`].
     #[must_use]
     pub fn short_of_space(&self, in_flight: u64) -> Option<DiskFull> {
-        let store = self.core.store();
-        let space = self.core.space_beside(&store, in_flight);
+        let space = self.core.space_with(&self.core.store(), in_flight);
         (space.level != SpaceLevel::Normal).then(|| self.core.disk_full(&space))
     }
 
-    /// Whether there is room for frames of so many bytes together, beside all that was accepted. Who appends without having
-    /// asked may have to wait for space for as long as there is none.
+    /// Whether the disk has space for `bytes` of frames, in addition to all accepted writes. An append without this
+    /// check may wait for space indefinitely.
     #[must_use]
     pub fn has_room_for(&self, bytes: u64) -> bool {
         let store = self.core.store();
@@ -71,20 +197,20 @@ impl Engine {
         has_room
     }
 
-    /// Whether the disk takes a transaction of this footprint, whose frame has no more than `bytes` bytes. A look that found
-    /// plenty is good for a tenth of a second and a part of what it found.
+    /// Checks that the disk has space for a transaction with this footprint and a frame of at most `bytes`. While space
+    /// is plentiful, one measurement serves for up to a tenth of a second.
     ///
     /// # Errors
-    /// If it does not; then a checkpoint is under way that may change that.
+    /// If space is short. The engine then starts a checkpoint, which may free some.
     pub fn admit(&self, footprint: Footprint, bytes: u64) -> Result<(), DiskFull> {
-        if footprint == Footprint::Nothing || self.core.plenty.lock().covers(bytes) {
+        if footprint == Footprint::Nothing || self.core.space_budget.lock().try_spend(bytes) {
             return Ok(());
         }
         let store = self.core.store();
         let mut space = self.core.space(&store);
         if self.core.options.background && space.level == SpaceLevel::Normal {
             let segments = 2 * store.journal.segment_bytes();
-            *self.core.plenty.lock() = Plenty::of(&space, &self.core.options.space, segments);
+            *self.core.space_budget.lock() = SpaceBudget::new(&space, &self.core.options.space, segments);
         }
         space.needed_bytes = self.core.needed(&store, bytes);
         if self.core.free_and_reserve() < space.needed_bytes {
@@ -96,58 +222,33 @@ impl Engine {
         self.core.bell.ring();
         Err(self.core.disk_full(&space))
     }
-
-    /// Sees to it that so many bytes are free on the disk, from the reserve if need be: for small files beside the engine's,
-    /// without which a node does not start.
-    pub fn keep_free(&self, bytes: u64) {
-        let free = self.core.disk.free_bytes(&self.core.directory).unwrap_or(u64::MAX);
-        if free < bytes {
-            self.core.reserve.give(bytes - free);
-        }
-    }
-
-    /// Does what there is to do about space now: fills the reserve; where space is short, gives back what nobody needs. The
-    /// engine does it by itself, unless its options say that it does nothing by itself.
-    ///
-    /// # Errors
-    /// Those of the disk, for what is given back.
-    pub fn tend_space(&self) -> Result<(), StorageError> {
-        self.core.tend_space(&self.core.store())
-    }
 }
 
 impl Core {
-    /// What is free, and in the reserve, in bytes; a disk that cannot say has enough.
+    /// Free bytes plus the reserve. A disk that cannot report its free space counts as unlimited.
     fn free_and_reserve(&self) -> u64 {
         let free = self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
         free.saturating_add(self.reserve.held())
     }
 
-    /// What may be needed for all that is accepted and for frames of `bytes` more, in bytes.
+    /// An upper bound on the space that all accepted writes and `bytes` of new frames still need.
     fn needed(&self, store: &Store, bytes: u64) -> u64 {
-        let checkpointed = self.durable_meta.lock().checkpoint.log_id;
-        let segment_bytes = store.journal.segment_bytes();
-        let unasked = UNASKED_BYTES.min(segment_bytes / 16);
-        store.journal.space_needed(bytes + unasked) + store.journal.bytes_behind(checkpointed) + bytes + unasked
+        let checkpointed = self.meta.checkpoint_id();
+        let bytes = bytes + CONSENSUS_BYTES.min(store.journal.segment_bytes() / 16);
+        store.journal.space_needed(bytes) + store.journal.bytes_behind(checkpointed) + bytes
     }
 
     fn disk_full(&self, space: &Space) -> DiskFull {
-        DiskFull {
-            directory: self.directory.clone(),
-            level: space.level,
-            free_bytes: space.free_bytes,
-            reserve_bytes: space.reserve_bytes,
-            needed_bytes: space.needed_bytes,
-        }
+        let Space { level, free_bytes, reserve_bytes, needed_bytes, .. } = *space;
+        DiskFull { directory: self.directory.clone(), level, free_bytes, reserve_bytes, needed_bytes }
     }
 
-    /// How the disk is.
     pub(crate) fn space(&self, store: &Store) -> Space {
-        self.space_beside(store, 0)
+        self.space_with(store, 0)
     }
 
-    /// The same, where `in_flight` bytes of frames are accepted, too.
-    fn space_beside(&self, store: &Store, in_flight: u64) -> Space {
+    /// Measures the disk space, counting `in_flight` bytes of frames as accepted.
+    fn space_with(&self, store: &Store, in_flight: u64) -> Space {
         let needed_bytes = self.needed(store, in_flight);
         let with_largest = self.needed(store, in_flight + store.journal.max_payload_bytes() as u64);
         let largest = with_largest.saturating_sub(needed_bytes);
@@ -159,8 +260,8 @@ impl Core {
             level: SpaceLevel::Normal,
         };
         let mut space = space.judge(&self.options.space, largest);
-        // Free bytes are not all: a quota or a file system that copies on each write may leave
-        // less. So what found no space counts, whatever the file system says.
+        // A quota or a copy-on-write file system may allow less than the reported free space. So a write that ran out
+        // of space overrides the report.
         if store.journal.waits_for() == Some(Shortage::Space) {
             space.level = SpaceLevel::Full;
         } else if self.checkpoint_found_no_space.load(Ordering::Relaxed) {
@@ -169,33 +270,31 @@ impl Core {
         space
     }
 
-    /// Whether space is short, so that a checkpoint is due whatever the journal has grown.
     pub(crate) fn is_short_of_space(&self, store: &Store) -> bool {
         self.space(store).level != SpaceLevel::Normal
     }
+}
 
-    /// Whether space is looked at when nothing else happens.
-    pub(crate) fn watches_space(&self, store: &Store) -> bool {
-        self.reserve.wanted() > 0 || self.is_short_of_space(store)
+/// Bytes to accept before free space is measured again. A measurement takes a few microseconds, almost as long as a commit
+/// that does not wait for the disk.
+#[derive(Default)]
+pub(super) struct SpaceBudget {
+    left: u64,
+    measured_at: Option<Instant>,
+}
+
+impl SpaceBudget {
+    /// A sixteenth of the space above the high mark and `margin`. That is safe: a frame takes its size in the data file,
+    /// and at most three times its size plus a segment in the journal.
+    fn new(space: &Space, options: &SpaceOptions, margin: u64) -> Self {
+        let marks = options.reserve_bytes.saturating_add(options.high_bytes).saturating_add(margin);
+        Self { left: space.room_bytes().saturating_sub(marks) / 16, measured_at: Some(Instant::now()) }
     }
 
-    /// See [`Engine::tend_space`].
-    pub(crate) fn tend_space(&self, store: &Store) -> Result<(), StorageError> {
-        let space = self.space(store);
-        let short = space.level != SpaceLevel::Normal;
-        store.journal.set_short_of_space(short)?;
-        if short {
-            let _one = self.maintenance.lock();
-            self.purge_journal(store)?;
-        }
-        let waits = store.journal.waits_for() == Some(Shortage::Space);
-        if waits || self.checkpoint_found_no_space.load(Ordering::Relaxed) {
-            // What is free is for them, or is of no use: a quota, or no room for one more file.
-            return Ok(());
-        }
-        // Whoever needs what is free for something that is accepted must find it.
-        let unneeded = space.free_bytes.unwrap_or(0).saturating_sub(space.needed_bytes);
-        self.reserve.fill(unneeded.saturating_sub(self.options.space.low_bytes));
-        Ok(())
+    fn try_spend(&mut self, bytes: u64) -> bool {
+        let fresh = self.measured_at.is_some_and(|at| at.elapsed() < BUDGET_LIFETIME);
+        let Some(left) = self.left.checked_sub(bytes).filter(|_| fresh) else { return false };
+        self.left = left;
+        true
     }
 }

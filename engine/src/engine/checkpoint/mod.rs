@@ -1,34 +1,302 @@
-//! Checkpoints: copying applied pages into the data file, in place, with no double write.
+//! A checkpoint copies applied pages into the data file, in place and without a double-write buffer.
 //!
-//! The protocol, and why no crash in it loses anything:
-//! 1. Choose the target `t`: the oldest reader's snapshot, or the applied state if there is no reader. It is durable in
-//!    the journal of this node (`t <= durable here`), so whatever is copied can be replayed here.
-//! 2. Make `t` durable in `node.meta`. *Crash before:* nothing was written; recovery replays from the old checkpoint
-//!    and may stop wherever the log says.
-//! 3. Write the newest version not above `t` of every page that has one, in page order; zero or punch the pages that are
-//!    free. *Crash within:* the file is a mixture of page versions up to `t`, torn pages included. Recovery knows `t`
-//!    from step 2 and replays every frame from the old checkpoint to `t` blindly: set-bytes diffs end in the same bytes
-//!    from any mixture of versions up to `t`. Had step 2 not been durable, recovery might stop earlier, on a mixture.
-//! 4. Give the file the length of `t`'s page count, and sync. The frees up to `t` are zeros now, so equal states are
-//!    equal files.
-//! 5. Make `t` the finished checkpoint in `node.meta`. *Crash before:* as in 3. *After:* the file alone is `t`.
-//! 6. Drop the versions that the file holds. Only now may the journal up to `t` be purged.
+//! # The protocol, crash by crash
 //!
-//! *No space within 3:* the file is the same mixture as after a crash there, and the checkpoint is given up. Nothing is
-//! lost, and nobody sees the mixture: step 6 was not reached, so each page that was written, or half written, still has a
-//! version in memory that every reader takes instead (the one that was written, or a newer applied one that made it
-//! unneeded). When there is space again the next checkpoint goes to `t` or beyond, since no reader has opened below `t`
-//! meanwhile, and writes each of these pages anew. *A failed sync* is not tried again, even one that names space: the
-//! kernel may have dropped what it was to write, and would say later that all is well. Then nothing is written into the
-//! file any more, writers are refused, and whoever drives the engine must stop the node.
+//! 1. Choose the target `t`: the oldest reader's snapshot, or the applied state if there is no reader. Wait until `t`
+//!    is durable in this node's journal, so that recovery can replay everything that the checkpoint copies.
+//! 2. Make `t` durable in `node.meta`. *Crash before:* the data file is unchanged. Recovery replays from the old
+//!    checkpoint and may stop at any frame.
+//! 3. For each changed page, in page order, write its newest version up to `t`. Zero or punch the free pages. *Crash
+//!    during:* the file is a mixture of page versions up to `t`, some of them torn. Recovery reads `t` from `node.meta`
+//!    and replays every frame from the old checkpoint to `t` without verifying pages. Diffs set bytes, so replay gives
+//!    the same result from any such mixture. Without step 2, recovery might stop before `t` and leave a mixture.
+//! 4. Set the file's length to the page count at `t`, and sync. All free pages are now zero, so equal states have
+//!    identical files.
+//! 5. Record `t` as the finished checkpoint in `node.meta`. *Crash before:* as in step 3. *Crash after:* the data file
+//!    alone holds the state at `t`.
+//! 6. Evict the page versions that the file now holds. Only now may the journal be purged up to `t`.
+//!
+//! # Failures
+//!
+//! *If step 3 runs out of space,* the checkpoint is abandoned and leaves the same mixture as a crash. No reader sees
+//! the mixture: step 6 has not run, so readers find every touched page in memory, in the written version or in a newer
+//! one that superseded it. No reader can open before `t`, so the next checkpoint reaches at least `t` and writes all
+//! these pages again.
+//!
+//! *A failed sync* is never retried, even if it reports a full disk. The kernel may have dropped the dirty pages, and a
+//! retry would falsely succeed. The engine stops writing to the file and rejects writers. The caller must stop the
+//! node.
 
 mod pace;
-pub(super) mod pieces;
-mod run;
-pub(super) mod steps;
 
 #[cfg(test)]
 mod pace_test;
 
-pub(crate) use pace::{Bounds, Pacer, Seen};
-pub(crate) use run::{Progress, write_pages};
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use calamus_disk::FailPoints;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, PageNumber, TxnId};
+
+use super::{Core, Engine};
+use crate::space::patience::Shortage;
+use crate::store::versions::Image;
+use crate::store::{AppliedState, Counters, Store};
+use crate::tree::page::Page;
+pub(super) use pace::Speed;
+use pace::WriteThrottle;
+
+/// Free pages zeroed per call, 64 MiB. The limit matters on file systems that cannot punch holes.
+const PAGES_PER_ZEROING: u32 = 8192;
+
+/// The result of a checkpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckpointReport {
+    /// The last frame that the data file now holds.
+    pub at: Option<LogId>,
+    /// Pages written or zeroed.
+    pub pages: usize,
+    /// How long it took.
+    pub took: Duration,
+}
+
+/// Why a checkpoint was not finished.
+enum Unfinished {
+    /// A resource ran out, usually disk space. The checkpoint may be retried.
+    Short(StorageError),
+    /// A permanent failure. Nothing may be written after it.
+    Failed(StorageError),
+}
+
+impl Unfinished {
+    /// Classifies the error of a step that writes. A failed sync never counts as a shortage.
+    fn of_write(error: StorageError) -> Self {
+        if Shortage::of(&error).is_some() { Self::Short(error) } else { Self::Failed(error) }
+    }
+}
+
+impl Engine {
+    /// Runs a checkpoint now, up to the oldest reader's snapshot.
+    ///
+    /// # Errors
+    /// After an error for which [`StorageError::is_no_space`] holds, the caller may retry once space is free, unless
+    /// the engine's status reports a failure. Other errors are permanent.
+    pub fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
+        self.core.checkpoint()
+    }
+
+    /// Whether a checkpoint is writing pages.
+    #[must_use]
+    pub fn is_checkpointing(&self) -> bool {
+        self.core.checkpointing.load(Ordering::Relaxed)
+    }
+
+    /// The finished checkpoint.
+    #[must_use]
+    pub fn checkpointed(&self) -> AppliedState {
+        self.core.meta.checkpoint()
+    }
+
+    /// Calls `observer` after each finished checkpoint, on the thread that ran it.
+    pub fn on_checkpoint(&self, observer: Box<dyn Fn() + Send + Sync>) {
+        self.core.checkpoint_observers.lock().push(observer);
+    }
+}
+
+impl Core {
+    /// Runs a checkpoint at full speed, and speeds up one that is already running. Pauses the scrub, so that the
+    /// scrub's reader does not lower the target.
+    pub(crate) fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
+        let _awaited = self.bell.await_checkpoint();
+        let _scrub_paused = self.scrub.between_pieces();
+        self.checkpoint_at(Speed::Full)
+    }
+
+    /// Runs a checkpoint, purges the journal, and notifies the observers.
+    pub(super) fn checkpoint_at(&self, speed: Speed) -> Result<CheckpointReport, StorageError> {
+        let report = {
+            let _maintenance = self.maintenance.lock();
+            if let Some(error) = self.failed.lock().clone() {
+                return Err(error);
+            }
+            let store = self.store();
+            let result = loop {
+                match self.run_protocol(&store, speed) {
+                    Ok(report) => break self.purge_journal(&store).map(|()| report).map_err(Unfinished::Failed),
+                    // Retry with space from the reserve, which covers all accepted writes.
+                    Err(Unfinished::Short(error)) if self.reserve.relieves(&error, 0) => {}
+                    failed => break failed,
+                }
+            };
+            let found_no_space = matches!(&result, Err(Unfinished::Short(error)) if error.wants_space());
+            self.checkpoint_found_no_space.store(found_no_space, Ordering::Relaxed);
+            // Wake the writers that wait for memory, even after a failure.
+            store.notify_memory();
+            if let Err(Unfinished::Failed(error)) = &result {
+                self.fail(error);
+            }
+            result.map_err(|(Unfinished::Short(error) | Unfinished::Failed(error))| error)?
+        };
+        for observer in &*self.checkpoint_observers.lock() {
+            observer();
+        }
+        Ok(report)
+    }
+
+    fn run_protocol(&self, store: &Store, speed: Speed) -> Result<CheckpointReport, Unfinished> {
+        let (started, fail_points) = (Instant::now(), &self.options.fail_points);
+        let checkpointed = self.meta.checkpoint_id();
+
+        // Step 1: choose the target.
+        let registration = if fail_points.is_set("checkpoint.ignores_readers") {
+            Some(store.readers.open())
+        } else {
+            store.readers.open_for_checkpoint()
+        };
+        let Some(registration) = registration else {
+            return Ok(CheckpointReport { at: checkpointed, ..CheckpointReport::default() });
+        };
+        let view = registration.state().clone();
+        let target = &view.applied;
+        assert!(target.log_id >= checkpointed || store.readers.count() > 0, "the applied state went back");
+        if target.log_id <= checkpointed {
+            return Ok(CheckpointReport { at: checkpointed, ..CheckpointReport::default() });
+        }
+        if !fail_points.is_set("checkpoint.ahead_of_journal") {
+            wait_until_durable(store, target).map_err(Unfinished::Failed)?;
+        }
+
+        // Step 2: make the target durable.
+        if !fail_points.is_set("checkpoint.pages_before_target") {
+            self.set_target(target).map_err(Unfinished::of_write)?;
+        }
+
+        // Steps 3 and 4: write the pages and sync.
+        let throttle = WriteThrottle::new(self, store, speed);
+        self.checkpointing.store(true, Ordering::Relaxed);
+        let pause = |progress| throttle.after_write(progress);
+        let pages = write_pages(store, target.txn_id, view.superblock.page_count, fail_points, &pause);
+        self.checkpointing.store(false, Ordering::Relaxed);
+        let pages = pages.map_err(Unfinished::of_write)?;
+        if fail_points.is_set("checkpoint.pages_before_target") {
+            self.set_target(target).map_err(Unfinished::Failed)?;
+        }
+
+        // Step 5: record the finished checkpoint.
+        let finished = self.meta.lock().update(|meta| {
+            assert!(meta.target.log_id == target.log_id, "one checkpoint at a time");
+            meta.checkpoint = target.clone();
+        });
+        finished.map_err(Unfinished::of_write)?;
+
+        // Step 6: evict. Publish the new checksums first: a reader that finds no version verifies the file against them.
+        store.data.written(&pages);
+        for (number, _) in &pages {
+            store.versions.drop_up_to(*number, target.txn_id);
+        }
+        store.note_checkpoint(target.txn_id);
+        Counters::add(&self.counters.checkpoints, 1);
+        let report = CheckpointReport { at: target.log_id, pages: pages.len(), took: started.elapsed() };
+        tracing::debug!(?report, "checkpoint finished");
+        Ok(report)
+    }
+
+    fn set_target(&self, target: &AppliedState) -> Result<(), StorageError> {
+        self.meta.lock().update(|meta| {
+            assert!(meta.checkpoint.log_id <= target.log_id, "checkpointed <= target");
+            assert!(meta.target.log_id <= target.log_id, "the target went back");
+            meta.target = target.clone();
+        })
+    }
+}
+
+/// Nothing derived from a frame may be written outside the journal before the frame is durable on this node.
+fn wait_until_durable(store: &Store, target: &AppliedState) -> Result<(), StorageError> {
+    if store.journal.durable() < target.log_id {
+        // The frame was queued before it was applied, so this sync covers it.
+        store.journal.sync()?;
+    }
+    assert!(store.journal.durable() >= target.log_id, "the checkpoint is ahead of the local journal");
+    Ok(())
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PagesWritten {
+    /// Pages written or zeroed so far.
+    pub(crate) written: usize,
+    /// Pages to write or zero in total.
+    pub(crate) all: usize,
+}
+
+/// Steps 3 and 4: writes the pages of `snapshot` to the data file, sets its length, and syncs. Calls `pause` between
+/// writes. Returns each written or zeroed page with its new checksum.
+///
+/// The caller must keep the snapshot registered, and no reader may be older.
+pub(crate) fn write_pages(
+    store: &Store,
+    snapshot: TxnId,
+    page_count: u32,
+    fail_points: &FailPoints,
+    pause: &dyn Fn(PagesWritten) -> Result<(), StorageError>,
+) -> Result<Vec<(PageNumber, u64)>, StorageError> {
+    let images = store.versions.collect_at(snapshot);
+    // Truncation removes the pages beyond the new end.
+    let within = &images[..images.partition_point(|(number, _)| number.0 < page_count)];
+    let (written, all) = (Cell::new(0), within.len());
+    let wrote = |pages: usize| {
+        written.set(written.get() + pages);
+        pause(PagesWritten { written: written.get(), all })
+    };
+    let zero = |pages: std::ops::Range<u32>| {
+        if fail_points.is_set("checkpoint.free_pages_not_zeroed") {
+            return Ok(());
+        }
+        pages.clone().step_by(PAGES_PER_ZEROING as usize).try_for_each(|first| {
+            let count = PAGES_PER_ZEROING.min(pages.end - first);
+            store.data.zero_run(PageNumber(first), count)?;
+            wrote(count as usize)
+        })
+    };
+    // Adjacent pages are written or zeroed in one run.
+    let mut run: Vec<Arc<Page>> = Vec::new();
+    let mut run_start = PageNumber(0);
+    let mut free = 0..0;
+    for (number, image) in within {
+        if run_start.0 as usize + run.len() != number.0 as usize || matches!(image, Image::Free) {
+            store.data.write_run(run_start, &run, &wrote)?;
+            run.clear();
+            run_start = *number;
+        }
+        match image {
+            Image::Page(page) => run.push(page.clone()),
+            Image::Free => {
+                run_start = PageNumber(number.0 + 1);
+                if free.end != number.0 {
+                    zero(free)?;
+                    free = number.0..number.0;
+                }
+                free.end += 1;
+            }
+        }
+    }
+    store.data.write_run(run_start, &run, &wrote)?;
+    zero(free)?;
+    if fail_points.is_set("checkpoint.pages_freed_early") {
+        for (number, image) in store.versions.collect_at(TxnId(u64::MAX)) {
+            if matches!(image, Image::Free) && number.0 < page_count {
+                store.data.zero_run(number, 1)?;
+            }
+        }
+    }
+    store.data.set_page_count(page_count)?;
+    if !fail_points.is_set("checkpoint.no_data_sync") {
+        store.data.sync()?;
+    }
+    // A truncated page counts as free.
+    let checksum = |number: PageNumber, image: &Image| if number.0 < page_count { image.checksum() } else { 0 };
+    Ok(images.into_iter().map(|(number, image)| (number, checksum(number, &image))).collect())
+}

@@ -1,54 +1,59 @@
-//! How fast a checkpoint writes: as fast as the journal grows, so that it ends before the next one is due, and no faster.
+//! Paces a checkpoint so that it finishes shortly before the next one is due.
 //!
-//! A checkpoint that writes at full speed keeps the disk busy, and each commit waits behind its pages; then the disk is
-//! idle until the next one. Spread over the interval between two checkpoints, the same pages cost each commit little. So
-//! of its pages, a checkpoint has written such a share as the larger of these says:
-//! - how far the journal has grown of what makes the next checkpoint due, with a quarter to spare;
-//! - how far page versions have grown towards the bound at which writers would wait for this very checkpoint;
-//! - how much of [`LONGEST`] has passed: a journal that grows by a trickle needs no such care.
+//! At full speed a checkpoint saturates the disk and delays every commit, and then leaves the disk idle. Spread over
+//! the whole interval, the same writes cost each commit little. The share of pages that should be written by now is the
+//! largest of:
+//! - the journal's growth, relative to three quarters of the checkpoint interval;
+//! - the growth of page versions, relative to the limit at which writers would wait for this checkpoint;
+//! - the elapsed time, relative to [`LONGEST`], for a journal that grows slowly.
 //!
-//! Ahead of that it waits. Where the journal's syncs take longer than before the checkpoint began, it waits as well, but
-//! never so long that it falls behind by more than [`LAG_PERMILLE`]. Where the journal stands still there is nobody to
-//! make room for, and where somebody waits for the end of the checkpoint, that is what counts: then it goes on at once.
+//! The checkpoint pauses while it is ahead of that share. It also pauses while journal syncs are slower than at its
+//! start, but lags by at most [`LAG_PERMILLE`]. It never pauses while the journal is idle or a caller waits for it.
 //!
-//! [`Pacer`] is told what is, time included, and says what to do: it looks at nothing itself.
+//! [`Pacer`] makes these decisions from samples alone. [`WriteThrottle`] takes the samples and pauses.
 
-use std::time::Duration;
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, Instant};
 
-/// How much of the next checkpoint's interval a checkpoint takes, in thousandths.
+use calamus_disk::error::StorageError;
+
+use super::PagesWritten;
+use crate::engine::Core;
+use crate::store::Store;
+
+/// The share of the checkpoint interval that a checkpoint may use.
 const SHARE_PERMILLE: u64 = 750;
-/// How much of the bound on versions may be reached when a checkpoint ends, in thousandths.
+/// The share of their memory limit that page versions may reach before the checkpoint ends.
 const VERSIONS_PERMILLE: u64 = 900;
-/// How far behind it may fall for the journal's sake, in thousandths of its pages.
+/// The share of its pages by which a checkpoint may lag to relieve the journal.
 const LAG_PERMILLE: u64 = 100;
-/// A checkpoint takes no longer than this for the journal's sake.
+/// Pacing never stretches a checkpoint beyond this duration.
 const LONGEST: Duration = Duration::from_secs(60);
-/// A journal that has not grown for so long stands still.
-const STILL: Duration = Duration::from_millis(20);
-/// How long it waits before it looks again.
-const BREATH: Duration = Duration::from_millis(2);
-/// Syncs that take this many times as long as before, in percent, are slow.
+/// A journal that has not grown for this long is idle.
+const IDLE_AFTER: Duration = Duration::from_millis(20);
+/// The pause before the next sample.
+const PAUSE: Duration = Duration::from_millis(2);
+/// A sync is slow if it takes more than this percentage of its duration at the start.
 const SLOW_PERCENT: u32 = 150;
 
-/// What is, as a checkpoint sees it.
+/// The measurements that the pacer decides on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seen {
-    /// Since the checkpoint began.
+pub(crate) struct PaceSample {
+    /// Time since the checkpoint began.
     pub(crate) time: Duration,
-    /// Bytes that the journal has written, ever.
+    /// Total bytes that the journal has written.
     pub(crate) journal_bytes: u64,
-    /// How long the journal's syncs take at the moment.
+    /// The duration of recent journal syncs.
     pub(crate) sync: Duration,
     /// Bytes of page versions.
     pub(crate) version_bytes: usize,
-    /// Somebody waits for the end of the checkpoint, or the disk does.
+    /// Whether a caller waits for the checkpoint, or disk space is short.
     pub(crate) awaited: bool,
 }
 
-/// What bounds a checkpoint.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    /// The next checkpoint is due when the journal has grown by so many bytes.
+pub(crate) struct PaceLimits {
+    /// The journal growth at which the next checkpoint is due.
     pub(crate) interval_bytes: u64,
     /// Writers wait when versions take more bytes than this.
     pub(crate) version_bytes: usize,
@@ -57,42 +62,123 @@ pub(crate) struct Bounds {
 /// Paces one checkpoint.
 #[derive(Debug)]
 pub(crate) struct Pacer {
-    bounds: Bounds,
-    start: Seen,
-    grown: Seen,
+    limits: PaceLimits,
+    start: PaceSample,
+    /// The last sample in which the journal had grown.
+    grown: PaceSample,
 }
 
 impl Pacer {
-    /// For a checkpoint that begins.
-    pub(crate) fn new(bounds: Bounds, start: Seen) -> Self {
-        Self { bounds, start, grown: start }
+    pub(crate) fn new(limits: PaceLimits, start: PaceSample) -> Self {
+        Self { limits, start, grown: start }
     }
 
-    /// How much of its pages the checkpoint ought to have written, in thousandths.
-    fn due(&self, seen: &Seen) -> u64 {
-        let share = |grown: u64, room: u64| (grown.saturating_mul(1000) / room.max(1)).min(1000);
-        let journal = seen.journal_bytes.saturating_sub(self.start.journal_bytes);
-        let versions = seen.version_bytes.saturating_sub(self.start.version_bytes) as u64;
-        let bound = self.bounds.version_bytes as u64 * VERSIONS_PERMILLE / 1000;
-        share(journal, self.bounds.interval_bytes * SHARE_PERMILLE / 1000)
+    /// The share of its pages that the checkpoint should have written by now, in thousandths.
+    fn due(&self, sample: &PaceSample) -> u64 {
+        let share = |grown: u64, allowed: u64| (grown.saturating_mul(1000) / allowed.max(1)).min(1000);
+        let journal = sample.journal_bytes.saturating_sub(self.start.journal_bytes);
+        let versions = sample.version_bytes.saturating_sub(self.start.version_bytes) as u64;
+        let bound = self.limits.version_bytes as u64 * VERSIONS_PERMILLE / 1000;
+        share(journal, self.limits.interval_bytes * SHARE_PERMILLE / 1000)
             .max(share(versions, bound.saturating_sub(self.start.version_bytes as u64)))
-            .max(share(seen.time.as_millis() as u64, LONGEST.as_millis() as u64))
-            .max(if seen.version_bytes as u64 >= bound { 1000 } else { 0 })
+            .max(share(sample.time.as_millis() as u64, LONGEST.as_millis() as u64))
+            .max(if sample.version_bytes as u64 >= bound { 1000 } else { 0 })
     }
 
-    /// How long to wait before the next piece, when so many of all pages are written; nothing if it is to be written now.
-    /// After a wait, to be asked again.
-    pub(crate) fn wait(&mut self, written: usize, all: usize, seen: &Seen) -> Option<Duration> {
-        if seen.journal_bytes != self.grown.journal_bytes {
-            self.grown = *seen;
+    /// How long to pause after `written` of `all` pages; `None` to continue. Call it again after each pause.
+    pub(crate) fn wait(&mut self, written: usize, all: usize, sample: &PaceSample) -> Option<Duration> {
+        if sample.journal_bytes != self.grown.journal_bytes {
+            self.grown = *sample;
         }
-        if seen.awaited || seen.time.saturating_sub(self.grown.time) >= STILL {
+        if sample.awaited || sample.time.saturating_sub(self.grown.time) >= IDLE_AFTER {
             return None;
         }
-        let (due, done) = (self.due(seen), written as u64 * 1000 / all.max(1) as u64);
-        let slow = seen.sync > self.start.sync * SLOW_PERCENT / 100;
+        let (due, done) = (self.due(sample), written as u64 * 1000 / all.max(1) as u64);
+        let slow = sample.sync > self.start.sync * SLOW_PERCENT / 100;
         let ahead = done >= due;
         let may_lag = due < 1000 && due - done.min(due) < LAG_PERMILLE;
-        (ahead && due < 1000 || slow && may_lag).then_some(BREATH)
+        (ahead && due < 1000 || slow && may_lag).then_some(PAUSE)
+    }
+}
+
+/// Pages written between two checks of the pace, 512 KiB. This keeps the delay of a concurrent journal sync short.
+const PAGES_PER_CHECK: usize = 64;
+/// Pages written between two syncs, 4 MiB. A single sync of a whole checkpoint would stall the journal for a tenth of a
+/// second.
+const PAGES_PER_SYNC: usize = 512;
+/// The same for a spread checkpoint, which has time for more syncs.
+const PAGES_PER_SPREAD_SYNC: usize = 128;
+
+/// How fast a checkpoint writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Speed {
+    /// As fast as possible, with short pauses while the journal has pending writes.
+    Full,
+    /// Spread over the time until the next checkpoint.
+    Spread,
+}
+
+/// Syncs and pauses between the writes of one checkpoint, so that the journal has priority on the disk.
+pub(crate) struct WriteThrottle<'a> {
+    core: &'a Core,
+    store: &'a Store,
+    began: Instant,
+    /// `None` at full speed.
+    pacer: Option<RefCell<Pacer>>,
+    checked: Cell<usize>,
+    synced: Cell<usize>,
+}
+
+impl<'a> WriteThrottle<'a> {
+    pub(crate) fn new(core: &'a Core, store: &'a Store, speed: Speed) -> Self {
+        let mut throttle =
+            Self { core, store, began: Instant::now(), pacer: None, checked: 0.into(), synced: 0.into() };
+        let limits = PaceLimits {
+            interval_bytes: core.options.checkpoint_journal_bytes,
+            version_bytes: core.options.version_bytes_limit,
+        };
+        throttle.pacer = (speed == Speed::Spread).then(|| RefCell::new(Pacer::new(limits, throttle.sample())));
+        throttle
+    }
+
+    fn sample(&self) -> PaceSample {
+        let journal = self.store.journal.stats();
+        PaceSample {
+            time: self.began.elapsed(),
+            journal_bytes: journal.bytes_written,
+            sync: journal.recent_sync,
+            version_bytes: self.store.versions.bytes(),
+            awaited: self.core.bell.is_awaited() || self.core.is_short_of_space(self.store),
+        }
+    }
+
+    pub(crate) fn after_write(&self, progress: PagesWritten) -> Result<(), StorageError> {
+        let pages_per_sync = if self.pacer.is_some() { PAGES_PER_SPREAD_SYNC } else { PAGES_PER_SYNC };
+        if progress.written - self.synced.get() >= pages_per_sync
+            && !self.core.options.fail_points.is_set("checkpoint.no_data_sync")
+        {
+            self.store.data.sync()?;
+            self.synced.set(progress.written);
+        }
+        if progress.written - self.checked.get() >= PAGES_PER_CHECK {
+            self.checked.set(progress.written);
+            self.wait(progress);
+        }
+        Ok(())
+    }
+
+    fn wait(&self, progress: PagesWritten) {
+        const SHORT_PAUSE: Duration = Duration::from_micros(500);
+        match &self.pacer {
+            Some(pacer) => {
+                let mut pacer = pacer.borrow_mut();
+                while let Some(pause) = pacer.wait(progress.written, progress.all, &self.sample()) {
+                    self.core.bell.pause_checkpoint(pause);
+                }
+            }
+            // Concurrent page writes halve the journal's sync rate.
+            None if self.store.journal.pending_bytes() > 0 => std::thread::sleep(SHORT_PAUSE),
+            None => {}
+        }
     }
 }

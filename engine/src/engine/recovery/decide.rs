@@ -1,78 +1,115 @@
-//! The table of recovery.
+//! The decision table of recovery.
 
-use calamus_disk::ids::LogIndex;
+use calamus_disk::ids::{LogId, LogIndex};
 
-/// Positions in the log, as number of entries: 0 is before the first entry, `n` is behind the entry of index `n - 1`.
+use crate::journal::LogEnd;
+use crate::store::AppliedState;
+use crate::store::meta::NodeMeta;
+
+#[doc(hidden)]
+#[deprecated(note = "use `DirectoryDamage` and `LogLength`")]
+pub use {DirectoryDamage as Damage, LogLength as Entries};
+
+/// A position in the log, as the number of entries before it. Position `n` is just after the entry with index `n - 1`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Entries(pub u64);
+pub struct LogLength(pub u64);
 
-impl Entries {
-    /// The position behind an entry, or before all.
+impl LogLength {
+    /// The position after the entry at `index`, or 0 for `None`.
     #[must_use]
     pub fn through(index: Option<LogIndex>) -> Self {
         Self(index.map_or(0, |index| index.0 + 1))
     }
+
+    pub(crate) fn after(last: Option<LogId>) -> Self {
+        Self::through(last.map(|last| last.index))
+    }
 }
 
-/// What was found in a directory.
+/// The log positions found in a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Observed {
     /// The finished checkpoint.
-    pub checkpoint: Entries,
+    pub checkpoint: LogLength,
     /// How far the data file may have been written.
-    pub target: Entries,
-    /// The journal holds frames from here...
-    pub journal_start: Entries,
-    /// ... to here.
-    pub journal_end: Entries,
+    pub target: LogLength,
+    /// The position before the journal's first frame.
+    pub journal_start: LogLength,
+    /// The position after the journal's last frame.
+    pub journal_end: LogLength,
     /// The highest commit index in the frames' headers.
-    pub committed: Entries,
-    /// Whether the chain value of the journal at the checkpoint is the checkpoint's; `None` where the journal has no
-    /// frame there to tell.
+    pub committed: LogLength,
+    /// Whether the journal and the checkpoint agree on the chain value; `None` if the journal lacks that frame.
     pub chain_fits_checkpoint: Option<bool>,
-    /// Whether the chain value of the journal at the target is the target's.
+    /// The same for the target.
     pub chain_fits_target: Option<bool>,
 }
 
-/// What to do.
+impl Observed {
+    /// Compares `node.meta` with a journal. `frame_at` returns the journal's log id and chain value at a log id's index.
+    pub(crate) fn new(
+        meta: &NodeMeta,
+        start: LogEnd,
+        last: Option<LogId>,
+        committed: Option<LogIndex>,
+        frame_at: impl Fn(LogId) -> Option<(LogId, u64)>,
+    ) -> Self {
+        let fits = |state: &AppliedState| match state.log_id {
+            // The chain value identifies the frame, but `node.meta` could still pair it with a wrong log id.
+            Some(log_id) => frame_at(log_id).map(|found| found == (log_id, state.chain)),
+            None => Some(state.log_end() == LogEnd::EMPTY),
+        };
+        Self {
+            checkpoint: LogLength::after(meta.checkpoint.log_id),
+            target: LogLength::after(meta.target.log_id),
+            journal_start: LogLength::after(start.previous),
+            journal_end: LogLength::after(last),
+            committed: LogLength::through(committed),
+            chain_fits_checkpoint: fits(&meta.checkpoint),
+            chain_fits_target: fits(&meta.target),
+        }
+    }
+}
+
+/// The action that recovery takes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Decision {
-    /// The data file is the checkpoint. Go on to `commit` as if applying.
+    /// The data file holds the finished checkpoint. Apply the frames up to `commit`.
     Clean {
-        /// How far.
-        commit: Entries,
+        /// The end of the frames that are known to be committed.
+        commit: LogLength,
     },
-    /// A checkpoint was under way. Replay to `target` blindly, then on to `commit` as if applying.
+    /// A checkpoint was interrupted. Replay blindly up to `target`, then apply the frames up to `commit`.
     FinishCheckpoint {
-        /// How far blindly.
-        target: Entries,
-        /// How far then.
-        commit: Entries,
+        /// The target of the interrupted checkpoint.
+        target: LogLength,
+        /// The end of the frames that are known to be committed.
+        commit: LogLength,
     },
     /// The directory is damaged and must not be served.
-    Damaged(Damage),
+    Damaged(DirectoryDamage),
 }
 
 /// How a directory is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Damage {
+pub enum DirectoryDamage {
     /// `node.meta` contradicts itself.
     #[error("node.meta names a target before its checkpoint")]
     TargetBeforeCheckpoint,
-    /// Frames between the checkpoint and the journal's first are missing.
-    #[error("the journal starts behind the checkpoint")]
+    /// The frames between the checkpoint and the start of the journal are missing.
+    #[error("the journal starts after the checkpoint")]
     JournalStartsLate,
-    /// The journal was durable up to the target when the target was set.
+    /// Frames before the target are missing, although they were durable when the target was set.
     #[error("the journal ends before the point up to which the data file may have been written")]
     JournalEndsEarly,
-    /// Journal and data file are not of one history.
-    #[error("the journal's history is not the data file's")]
+    /// The journal and the data file belong to different histories.
+    #[error("the journal and the data file have different histories")]
     OtherHistory,
 }
 
-/// The decision for what was observed. The first line that fits counts.
+/// Decides how to recover. The first matching row applies.
 ///
 /// | observed | decision |
 /// | --- | --- |
@@ -86,16 +123,16 @@ pub enum Damage {
 pub fn decide(observed: &Observed) -> Decision {
     let Observed { checkpoint, target, journal_start, journal_end, committed, .. } = *observed;
     if target < checkpoint {
-        return Decision::Damaged(Damage::TargetBeforeCheckpoint);
+        return Decision::Damaged(DirectoryDamage::TargetBeforeCheckpoint);
     }
     if checkpoint < journal_start {
-        return Decision::Damaged(Damage::JournalStartsLate);
+        return Decision::Damaged(DirectoryDamage::JournalStartsLate);
     }
     if journal_end < target {
-        return Decision::Damaged(Damage::JournalEndsEarly);
+        return Decision::Damaged(DirectoryDamage::JournalEndsEarly);
     }
     if observed.chain_fits_checkpoint == Some(false) || observed.chain_fits_target == Some(false) {
-        return Decision::Damaged(Damage::OtherHistory);
+        return Decision::Damaged(DirectoryDamage::OtherHistory);
     }
     let commit = committed.min(journal_end).max(target);
     if target == checkpoint { Decision::Clean { commit } } else { Decision::FinishCheckpoint { target, commit } }

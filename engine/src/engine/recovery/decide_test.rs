@@ -1,11 +1,11 @@
-use super::decide::{Damage, Decision, Entries, Observed, decide};
+use super::decide::{Decision, DirectoryDamage, LogLength, Observed, decide};
 
 /// Every combination of five positions out of 0..5 and the two chain findings: 5^5 * 9 cases, each against the promises
 /// that recovery makes, not against the table's own words.
 #[test]
 fn every_observation_keeps_the_promises() {
     let mut cases = 0_u32;
-    let positions = || (0..5).map(Entries);
+    let positions = || (0..5).map(LogLength);
     let findings = [None, Some(false), Some(true)];
     for checkpoint in positions() {
         for target in positions() {
@@ -52,17 +52,17 @@ fn check(observed: &Observed) {
         Decision::Damaged(damage) => {
             // The reason is one that is there.
             assert!(match damage {
-                Damage::TargetBeforeCheckpoint => observed.target < observed.checkpoint,
-                Damage::JournalStartsLate => observed.journal_start > observed.checkpoint,
-                Damage::JournalEndsEarly => observed.journal_end < observed.target,
-                Damage::OtherHistory => !one_history,
+                DirectoryDamage::TargetBeforeCheckpoint => observed.target < observed.checkpoint,
+                DirectoryDamage::JournalStartsLate => observed.journal_start > observed.checkpoint,
+                DirectoryDamage::JournalEndsEarly => observed.journal_end < observed.target,
+                DirectoryDamage::OtherHistory => !one_history,
             });
         }
     }
 }
 
 /// Never before the target, never beyond the journal, and beyond the target only what is known committed.
-fn check_commit(observed: &Observed, commit: Entries) {
+fn check_commit(observed: &Observed, commit: LogLength) {
     assert!(commit >= observed.target && commit <= observed.journal_end, "{observed:?}");
     assert!(commit == observed.target || commit <= observed.committed, "{observed:?}");
     assert!(commit >= observed.committed.min(observed.journal_end), "{observed:?}");

@@ -1,18 +1,17 @@
-//! Putting the page bytes of a record in place, over whatever the pages are.
+//! Applies the page changes of a record to pages of unknown version.
 //!
-//! # What freed runs may cost
+//! # Bounding the cost of freed runs
 //!
-//! A run of freed pages costs a record 8 bytes, and may say four billion pages. Apply refuses a run behind the end of the
-//! state that the record builds on ([`Record::check_freed`]) before it looks at one of them. Here the same is asked
-//! wherever that end is known; and where it is not, a run costs no more than what is there to be freed.
+//! A run of freed pages takes 8 bytes in a record, but can name four billion pages. A normal apply first rejects a run
+//! beyond the page count of the record's base state ([`Record::check_freed`]). Replay does not always know that count.
 //!
-//! - *Known* it is where page 0, as replay has it, carries its checksum and is of the transaction that the record builds
-//!   on. All of page 0 behind its fields is zero in every version, and the fields are in one sector: torn or not, it is
-//!   whole in the file, but of a version that may be newer than the record. Diffs over a newer version end in a mixture,
-//!   which may even name the right transaction, and beside it a page count of another one. The checksum tells.
-//! - *Unknown* it is for the records below that newer version only. This node, or the one that the pages came from,
-//!   applied those, and so asked. A page that neither stands in the file nor was put in place before reads as free
-//!   already: nothing is kept of it. So the memory is bounded by the file's length, whatever the journal says.
+//! - The count is *known* if page 0 has a valid checksum and the txn id that the record builds on. Replay then makes
+//!   the same check. Page 0 cannot tear, because its fields fit one sector and the rest is always zero. But the file's
+//!   version may be newer than the record. Diffs over that version can pair the right txn id with a wrong page count;
+//!   the checksum detects this.
+//! - The count is *unknown* only for records older than the file's page 0. The node that wrote the file has already
+//!   applied and checked those. A page that is neither in the file nor in memory already reads as free, so replay
+//!   stores nothing for it. The file's length therefore bounds the memory, whatever the journal contains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,18 +25,18 @@ use crate::store::{DataFile, image_at};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
-/// Why a record's bytes could not be put in place.
+/// Why a record could not be replayed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PutError {
     /// The data file could not be read.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The record says what cannot be; nothing of it was put in place.
+    /// The record is invalid. No page was changed.
     #[error(transparent)]
     Record(#[from] RecordError),
 }
 
-/// Puts a record's page bytes in place: what a page is from now on stands in `images`, the others are as `data` has them.
+/// Applies a record's page changes to `images`. A page that is not in `images` is read from `data`.
 pub(crate) fn put_in_place(
     data: &DataFile,
     images: &mut BTreeMap<PageNumber, Image>,
@@ -70,7 +69,7 @@ pub(crate) fn put_in_place(
     Ok(())
 }
 
-/// How many pages the state has that the record builds on, where that is known.
+/// The page count of the record's base state, if it is known.
 fn page_count_before(
     data: &DataFile,
     images: &BTreeMap<PageNumber, Image>,
@@ -87,7 +86,7 @@ fn page_count_before(
     Ok(before.map(|superblock| superblock.page_count))
 }
 
-/// Frees what is there of the runs.
+/// Frees those pages of `runs` that exist in the file or in `images`.
 fn free_runs(
     data: &DataFile,
     images: &mut BTreeMap<PageNumber, Image>,
@@ -98,11 +97,7 @@ fn free_runs(
         let (first, end) = (first.0, first.0 + count);
         let beyond = first.max(end_of_file);
         if beyond < end {
-            let gone: Vec<PageNumber> =
-                images.range(PageNumber(beyond)..PageNumber(end)).map(|(number, _)| *number).collect();
-            for number in gone {
-                images.remove(&number);
-            }
+            images.extract_if(PageNumber(beyond)..PageNumber(end), |_, _| true).for_each(drop);
         }
         for number in first..end.min(end_of_file) {
             images.insert(PageNumber(number), Image::Free);

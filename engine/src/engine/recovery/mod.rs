@@ -1,12 +1,12 @@
-//! Recovery: from what stands on disk to a state that may be served.
+//! Recovery turns the files on disk into a state that can be served.
 //!
-//! What was observed is turned into one named decision ([`mod@decide`]); every combination has its line in the table, and a
-//! test enumerates them. Then `replay` does what was decided:
-//! 1. from the finished checkpoint to the target *blindly*: the file may be any mixture of page versions up to the
-//!    target, so nothing is verified before, and nothing may stop earlier;
-//! 2. at the target, every page that was touched carries its checksum;
-//! 3. from there to the highest commit index that a frame header names, as if applied, digests compared;
-//! 4. never further: the consensus decides about the rest.
+//! [`mod@decide`] maps the observed log positions to a named decision. Its table covers every combination, and a test
+//! enumerates them. Unless the directory is damaged, recovery then:
+//! 1. replays *blindly* from the finished checkpoint to the target. The data file may be any mixture of page versions
+//!    up to the target, so replay can neither verify pages nor stop early;
+//! 2. verifies the checksum of every page that it touched;
+//! 3. applies the later frames normally, comparing digests, up to the highest commit index in a frame header;
+//! 4. leaves the remaining frames to the consensus layer.
 
 pub mod decide;
 pub(crate) mod in_place;
@@ -19,4 +19,7 @@ mod in_place_test;
 #[cfg(test)]
 mod replay_test;
 
-pub use decide::{Damage, Decision, Observed, decide};
+#[doc(hidden)]
+#[deprecated(note = "use `DirectoryDamage`")]
+pub use decide::DirectoryDamage as Damage;
+pub use decide::{Decision, DirectoryDamage, Observed, decide};

@@ -1,4 +1,4 @@
-//! Replaying the journal over the data file.
+//! Replays the journal over the data file. Recovery, seeding, restore and the offline check share this code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::store::{AppliedState, DataFile, View, offset_of};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
 
-/// How much of the journal is read at a time, in bytes.
+/// Bytes of frames per read.
 pub(crate) const READ_BYTES: usize = 4 << 20;
 
-/// Calls `each` for the frames from position `from` to position `until` (numbers of entries), in order.
+/// Calls `each` for the frames with indexes `from..until`, in order.
 pub(crate) fn for_each_frame<E: From<StorageError>>(
     journal: &Journal,
     from: u64,
@@ -29,7 +29,7 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
     let mut at = from;
     while at < until {
         let frames = journal.read(LogIndex(at), LogIndex(until), READ_BYTES)?;
-        assert!(!frames.is_empty(), "the journal was found to hold frame {at}");
+        assert!(!frames.is_empty(), "the journal must hold frame {at}");
         for frame in &frames {
             each(frame)?;
             at += 1;
@@ -38,8 +38,8 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
     Ok(())
 }
 
-/// Moves a state on by a frame, going by the record's own words: what it is after it, without looking at pages. Returns
-/// the record, if it is one that changes the state, which is of `timeline`.
+/// Advances `state` over a frame using only its headers, without reading pages. Returns the frame's record unless it is
+/// void. `timeline` is the timeline of the state.
 pub(crate) fn advance(
     state: &mut AppliedState,
     timeline: Timeline,
@@ -65,28 +65,21 @@ pub(crate) fn advance(
     Ok(None)
 }
 
-/// The timeline of a data file, which may be any mixture of page versions: it stands in the first sector of page 0, and
-/// is the same in every version, since a record of another timeline changes nothing.
+/// Reads the timeline of a data file, even a mixture of page versions. The timeline is in the first sector of page 0.
+/// It is the same in every version, because a record of another timeline is void.
 pub(crate) fn timeline_of(data: &DataFile) -> Result<Timeline, StorageError> {
     let bad = |what: &str| StorageError::corrupted(data.path(), 0, what);
     let page = data.read_unverified(PageNumber(0))?.ok_or_else(|| bad("it has no page 0"))?;
     Ok(Superblock::decode(&page).map_err(bad)?.timeline)
 }
 
-/// The pages that blind replay touched, as of the target, and the target's view.
-pub(crate) struct Replayed {
-    pub(crate) images: BTreeMap<PageNumber, Image>,
-    pub(crate) view: View,
-}
-
-/// The pages that blind replay keeps in memory before it writes them into the file: 32 MiB.
+/// Pages that blind replay buffers before it flushes them, 32 MiB.
 const MAX_IMAGES: usize = 4096;
 
-/// Replays over whatever mixture of page versions a data file is, frame by frame.
+/// Replays records over a data file that may be any mixture of page versions.
 ///
-/// Nothing is verified on the way: a page's base may be torn. Memory is bounded: pages may go into the file at any time,
-/// because what is written is of a version up to the end of the replay, and a crash here is as one in the checkpoint that
-/// had this target.
+/// Replay verifies nothing, because a page in the file may be torn. It may flush at any time to bound its memory: it
+/// writes only versions up to the target, so a crash leaves the same kind of mixture as the interrupted checkpoint.
 pub(crate) struct BlindReplay<'d> {
     data: &'d DataFile,
     images: BTreeMap<PageNumber, Image>,
@@ -98,11 +91,11 @@ impl<'d> BlindReplay<'d> {
         Self { data, images: BTreeMap::new(), flushed: BTreeSet::new() }
     }
 
-    /// Puts the pages of a record, whose bytes are these, in place.
+    /// Applies the page changes of `record`, which was decoded from `bytes`.
     pub(crate) fn put(&mut self, record: &Record, bytes: &[u8], fail_points: &FailPoints) -> Result<(), PutError> {
         put_in_place(self.data, &mut self.images, record, bytes)?;
         if fail_points.is_set("recovery.full_images_skip_zeros") {
-            let_stale_bytes_show(self.data, &mut self.images, record)?;
+            keep_stale_bytes(self.data, &mut self.images, record)?;
         }
         if self.images.len() > MAX_IMAGES {
             self.flush()?;
@@ -110,22 +103,29 @@ impl<'d> BlindReplay<'d> {
         Ok(())
     }
 
-    /// Writes what is in memory into the file.
+    /// Writes the buffered pages to the file, without a sync.
     pub(crate) fn flush(&mut self) -> Result<(), StorageError> {
-        flush(self.data, &mut self.images, &mut self.flushed)
+        for (number, image) in std::mem::take(&mut self.images) {
+            match image {
+                Image::Page(page) => self.data.write_run(number, &[page], &|_| Ok(()))?,
+                Image::Free => self.data.zero_run(number, 1)?,
+            }
+            self.flushed.insert(number);
+        }
+        Ok(())
     }
 }
 
-/// Replays from the finished checkpoint to the target over whatever mixture the data file is. At the end every touched page
-/// must carry its checksum, and the superblock must be the target's.
+/// Replays from the finished checkpoint to the target, then verifies the resulting state and every touched page.
+/// Returns the view at the target and the pages that are not flushed yet.
 pub(crate) fn replay_blindly(
     data: &DataFile,
     journal: &Journal,
     checkpoint: &AppliedState,
     target: &AppliedState,
     fail_points: &FailPoints,
-) -> Result<Replayed, StorageError> {
-    let position = |state: &AppliedState| state.log_id.map_or(0, |log_id| log_id.index.0 + 1);
+) -> Result<(View, BTreeMap<PageNumber, Image>), StorageError> {
+    let position = |state: &AppliedState| state.log_end().next_index().0;
     let mut replay = BlindReplay::new(data);
     let mut state = checkpoint.clone();
     let timeline = timeline_of(data)?;
@@ -147,12 +147,12 @@ pub(crate) fn replay_blindly(
     }
     for (number, image) in &images {
         if let Image::Page(page) = image {
-            verify(data, *number, page)?;
+            verify_replayed(data, *number, page)?;
         }
     }
     for number in flushed.into_iter().filter(|number| !images.contains_key(number)) {
         if let Some(page) = data.read_unverified(number)? {
-            verify(data, number, &page)?;
+            verify_replayed(data, number, &page)?;
         }
     }
     let superblock = match images.get(&PageNumber(0)) {
@@ -161,10 +161,10 @@ pub(crate) fn replay_blindly(
     };
     let superblock = superblock.map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
     let applied = AppliedState { membership: state.membership, ..target.clone() };
-    Ok(Replayed { images, view: View { applied, superblock } })
+    Ok((View { applied, superblock }, images))
 }
 
-fn verify(data: &DataFile, number: PageNumber, page: &Page) -> Result<(), StorageError> {
+pub(crate) fn verify_replayed(data: &DataFile, number: PageNumber, page: &Page) -> Result<(), StorageError> {
     if checksum::verify(number, page) {
         return Ok(());
     }
@@ -172,24 +172,8 @@ fn verify(data: &DataFile, number: PageNumber, page: &Page) -> Result<(), Storag
     Err(StorageError::corrupted(data.path(), offset_of(number), what))
 }
 
-/// Writes the images into the file.
-fn flush(
-    data: &DataFile,
-    images: &mut BTreeMap<PageNumber, Image>,
-    flushed: &mut BTreeSet<PageNumber>,
-) -> Result<(), StorageError> {
-    for (number, image) in std::mem::take(images) {
-        match image {
-            Image::Page(page) => data.write_run(number, &[page], &|_| Ok(()))?,
-            Image::Free => data.zero_run(number, 1)?,
-        }
-        flushed.insert(number);
-    }
-    Ok(())
-}
-
-/// A planted fault: where the full images of a record are zero, what stood in the file stays.
-fn let_stale_bytes_show(
+/// The bug of a fail point: keeps the file's old bytes wherever a full page image has zeros.
+fn keep_stale_bytes(
     data: &DataFile,
     images: &mut BTreeMap<PageNumber, Image>,
     record: &Record,

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::scrub_test::{place, put};
 use crate::engine::rig_test::{check, commit, contents, create, options};
-use crate::engine::{Engine, EngineOptions, Speed};
+use crate::engine::{Engine, EngineOptions, checkpoint::Speed};
 use crate::journal::JournalOptions;
 
 type Hook = Arc<Mutex<Option<Box<dyn FnMut() + Send>>>>;
@@ -174,5 +174,5 @@ fn scrubbing_beside_writers_and_checkpoints_finds_nothing() {
     // The thread's own passes go on.
     let passes = engine.scrub_status().passes;
     assert!(engine.scrub_status().expected_pass.is_some());
-    crate::engine::scrub::background::wait_for_pass(&engine, passes);
+    crate::engine::scrub::wait_for_pass(&engine, passes);
 }

@@ -1,66 +1,56 @@
-//! The scrub: reads everything that a node has on disk, slowly and for ever, and compares it with what should be there.
+//! The scrub continuously reads all of a node's files at a low rate, and verifies them.
 //!
-//! A read verifies a page when it is first touched; from then on it is read from the map. What rots behind that, or is
-//! read by nobody, is found here: pages, frames and blocks of the journal, slots of `node.meta` and `vote`. And an *old*
-//! page, which carries a checksum that fits, can only be found by comparing it with what the file must hold
-//! ([`crate::store`] keeps that, page by page).
+//! It finds damage that appears after a read has verified a page, and damage in data that is never read. It covers
+//! pages, the journal's frames and blocks, and the slots of `node.meta` and `vote`. It also finds *stale* pages, whose
+//! own checksum is valid, by comparing them with the expected checksums that [`crate::store`] keeps.
 //!
-//! # What is read
+//! The scrub bypasses the page cache, because the next start reads from the disk. If the file system does not support
+//! that, damage in a cached page shows only after the kernel evicts it.
 //!
-//! The disk, not the page cache: what the cache holds says nothing of what the next start will read. Where the file
-//! system has no reads past the cache, the scrub reads through it, and sees of pages that are cached only what the cache
-//! holds: rot on the disk shows when they have left it.
+//! # No false alarms
 //!
-//! # Never a false alarm
-//!
-//! A checkpoint writes pages while the scrub reads them. For each piece of the file the scrub
-//! 1. opens a reader, of snapshot `s`;
-//! 2. looks which of the pages have no version up to `s`;
-//! 3. reads the piece, and compares those pages;
+//! A checkpoint may write pages while the scrub reads them. For each piece of the file, the scrub
+//! 1. opens a reader with snapshot `s`;
+//! 2. selects the pages that have no version up to `s`;
+//! 3. reads the piece, and verifies the selected pages;
 //! 4. drops the reader.
 //!
-//! A page without a version up to `s` in step 2 stands in the file as of the last checkpoint that wrote it, and stays so
-//! until step 4: a checkpoint that could write it goes to a target `t <= s`, as long as the reader is there, and writes
-//! only versions up to `t`; there is none, and there will be none, since new ones are above the applied state, and so
-//! above `s`. What it must hold is known, too: a checkpoint says what it has written before it drops the versions. In the
-//! other order, step 3 before step 2, the file could be read before a checkpoint, and compared with what it must hold
-//! after it. A reader that is expired for its age meanwhile holds checkpoints back all the same, until it is dropped.
+//! A selected page cannot change in the file before step 4. While the reader is open, a checkpoint has a target `t <=
+//! s` and writes only versions up to `t`. The page has no such version, and all new versions are above `s`. Its
+//! expected checksum is current too, because a checkpoint publishes checksums before it evicts versions. If step 3 came
+//! before step 2, the scrub could compare bytes from before a checkpoint with checksums from after it. An expired
+//! reader still holds checkpoints back until it is dropped.
 //!
-//! # Never in a checkpoint's way
+//! # Effect on checkpoints
 //!
-//! A checkpoint goes no further than the oldest reader lets it, and the scrub's is one. The next checkpoint of the
-//! background makes up for that; whoever asks for one ([`Engine::checkpoint`](crate::Engine::checkpoint)) counts on what
-//! it returns. So that one waits for the piece that is being read, and the scrub waits until it is done.
+//! The scrub's reader can lower the target of a background checkpoint; the next one catches up. A caller of
+//! [`Engine::checkpoint`] relies on the result, so that call waits for the current piece and then pauses the scrub.
 //!
-//! # In how long
+//! # Time to detection
 //!
-//! A pass reads all there is, at [`EngineOptions::scrub_bytes_per_second`](crate::EngineOptions) at most, and at that if
-//! it would otherwise take longer than [`EngineOptions::scrub_pass`](crate::EngineOptions). So each page is looked at once
-//! in `max(scrub_pass, bytes / scrub_bytes_per_second)`, and what goes wrong is found within so long, if the node runs,
-//! and a tenth more where the journal keeps it waiting. [`ScrubStatus::expected_pass`] says how long that is.
+//! A pass takes `max(scrub_pass, bytes / scrub_bytes_per_second)` (see [`EngineOptions`](super::EngineOptions)), and up
+//! to a tenth more while the journal is busy. A running node finds damage within that time.
+//! [`ScrubStatus::expected_pass`] reports it.
 //!
-//! An old content that was there *before* the node was started is another matter: what a page must hold is known only
-//! from when it was written, or first read, in this process. So what a pass finds first is taken for right, and at its end
-//! the sum over all pages must be the digest of the finished checkpoint. If it is not, some page is old, and which is not
-//! known ([`DamagedPart::State`](crate::store::damage::DamagedPart)). That, too, takes one pass from the start on.
+//! The expected checksum of a page is known only once this process has written or read the page. So the first pass
+//! initially trusts a page that was stale *before* the start. At the end of the pass, the checksums of all pages must
+//! add up to the digest of the finished checkpoint. If they do not, some page is stale, but the scrub cannot tell which
+//! ([`DamagedPart::State`](crate::store::damage::DamagedPart)).
 //!
-//! # What cannot be told
+//! # Limits
 //!
-//! - The very last group of the journal, lost by a disk that said it had it, looks like a group that was never written
-//!   once the node is started again. While the node runs, the scrub finds it: the frames are known.
-//! - Both slots of `node.meta` (or of `vote`) that lost the same writes, found by the next start.
-//! - What a reader took from the map between the moment when the kernel dropped a page and read it anew, rotten, and the
-//!   scrub's next visit: reads from the map are not verified again.
+//! - If the disk acknowledges the journal's last group and then loses it, the scrub finds that only while the node
+//!   keeps running. After a restart, the group looks as if it was never written.
+//! - After a restart, the loss of the same writes from both slots of `node.meta` or `vote` is undetectable.
+//! - The kernel may evict a mapped page and read it back damaged. Without `recheck_pages`, readers see those bytes
+//!   until the scrub's next visit.
 //!
-//! # What happens with damage
+//! # Handling of damage
 //!
-//! It is noted ([`Engine::damaged`](crate::Engine::damaged)), logged, counted; a page is taken from the map and not
-//! served. Slots are mended on the spot, from memory, and so are blocks and headers of the journal (`journal/rebuild.rs`). A
-//! page that should be free is zeroed: nobody is needed for that.
-//! For pages and frames see [`Engine::repair_page`](crate::Engine::repair_page) and
-//! [`Engine::repair_frame`](crate::Engine::repair_frame).
+//! Damage is registered ([`Engine::damaged`]), logged and counted. A damaged page is no longer served. The scrub itself
+//! rewrites slots and the journal's blocks and headers from memory, and zeroes free pages. Other pages and frames need
+//! a copy from another node: see [`Engine::repair_page`] and [`Engine::repair_frame`].
 
-mod background;
 mod pace;
 mod pass;
 mod repair;
@@ -78,6 +68,228 @@ mod scrub_test;
 #[cfg(test)]
 mod sector_test;
 
-pub(crate) use background::{Scrub, ScrubThread};
-pub use background::{ScrubReport, ScrubStatus};
+use std::cell::Cell;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use calamus_disk::error::StorageError;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::{Core, Engine};
+use pace::{ScrubPace, ScrubSample};
+use pass::PassError;
+pub(super) use pass::note_repaired_slot;
 pub use repair::RepairError;
+
+/// The delay after a failed pass.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// How often a paused pass checks that its generation is still current.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The result of a complete pass.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct ScrubReport {
+    /// Pages of the data file.
+    pub pages: u64,
+    /// Frames of the journal.
+    pub frames: u64,
+    /// Bytes read.
+    pub bytes: u64,
+    /// Damaged parts found during the pass, by the scrub or by readers.
+    pub found: u64,
+    /// Whether the pages match the digest of the finished checkpoint. Also `false` if the comparison was impossible,
+    /// because a damaged page has no known checksum or a checkpoint ran out of space.
+    pub proven: bool,
+    /// When it ended.
+    pub finished_at: Option<SystemTime>,
+    /// How long it took.
+    pub took: Duration,
+}
+
+/// The progress of the scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// The bytes read so far and the estimated total, if a pass is running.
+    pub running: Option<(u64, u64)>,
+    /// Complete passes since the directory was opened.
+    pub passes: u64,
+    /// The last complete pass.
+    pub last: Option<ScrubReport>,
+    /// The duration of a pass at the configured pace, which bounds the time to detect damage. `None` if the background
+    /// scrub is disabled.
+    pub expected_pass: Option<Duration>,
+}
+
+#[derive(Default)]
+struct ScrubState {
+    stopped: bool,
+    /// The number of running manual passes.
+    awaiting: usize,
+    /// Whether the background pass must finish at full speed.
+    hurried: bool,
+    status: ScrubStatus,
+}
+
+/// The state shared by the scrub thread and callers.
+#[derive(Default)]
+pub(crate) struct Scrub {
+    state: Mutex<ScrubState>,
+    changed: Condvar,
+    /// Serializes manual passes.
+    manual: Mutex<()>,
+    /// Held while the scrub has a reader open.
+    piece: Mutex<()>,
+}
+
+impl Scrub {
+    fn update(&self, change: impl FnOnce(&mut ScrubState)) {
+        change(&mut self.state.lock());
+        self.changed.notify_all();
+    }
+
+    pub(super) fn stop(&self) {
+        self.update(|state| state.stopped = true);
+    }
+
+    /// Waits until the scrub has no reader open, and pauses it until the guard is dropped.
+    pub(crate) fn between_pieces(&self) -> MutexGuard<'_, ()> {
+        self.piece.lock()
+    }
+
+    fn progress(&self, running: Option<(u64, u64)>) {
+        self.state.lock().status.running = running;
+    }
+
+    fn finished(&self, report: &ScrubReport) {
+        self.update(|state| {
+            state.status.running = None;
+            state.status.passes += 1;
+            state.status.last = Some(*report);
+            state.hurried = false;
+        });
+        tracing::debug!(?report, "scrubbed");
+    }
+
+    /// Runs a pass at full speed. The background pass restarts afterwards.
+    fn manual_pass(&self, core: &Core) -> Result<ScrubReport, StorageError> {
+        let _manual = self.manual.lock();
+        self.update(|state| state.awaiting += 1);
+        let result = loop {
+            let store = core.store();
+            let (total, done) = (pass::total_bytes(&store), Cell::new(0));
+            let count = |bytes: u64| {
+                done.set(done.get() + bytes);
+                self.progress(Some((done.get(), total)));
+                true
+            };
+            match pass::run(core, &store, &count) {
+                Ok(report) => break Ok(report),
+                Err(PassError::Cancelled) => {}
+                Err(PassError::Failed(error)) => break Err(error),
+            }
+        };
+        if let Ok(report) = &result {
+            self.finished(report);
+        }
+        self.progress(None);
+        self.update(|state| state.awaiting -= 1);
+        result
+    }
+
+    /// Sleeps for `pause`, or until the scrub is stopped, hurried or run manually.
+    fn pause(&self, pause: Duration) {
+        let undisturbed = |state: &mut ScrubState| !state.stopped && state.awaiting == 0 && !state.hurried;
+        self.changed.wait_while_for(&mut self.state.lock(), undisturbed, pause);
+    }
+
+    /// Returns `false` if the thread must stop.
+    fn wait_for_manual_passes(&self) -> bool {
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |state| !state.stopped && state.awaiting > 0);
+        !state.stopped
+    }
+
+    fn background_pass(&self, core: &Core) -> Result<ScrubReport, PassError> {
+        let store = core.store();
+        let (started, done) = (Instant::now(), Cell::new(0));
+        let total = pass::total_bytes(&store);
+        let pace = ScrubPace::new(total, core.options.scrub_pass, core.options.scrub_bytes_per_second);
+        let throttle = |bytes: u64| {
+            done.set(done.get() + bytes);
+            self.progress(Some((done.get(), total)));
+            loop {
+                let ScrubState { stopped, awaiting, hurried, .. } = *self.state.lock();
+                // The files of a replaced generation stay on disk while this pass holds its store.
+                if stopped || awaiting > 0 || core.store().generation != store.generation {
+                    return false;
+                }
+                let busy = store.journal.pending_bytes() > 0 || core.checkpointing.load(Ordering::Relaxed);
+                let sample = ScrubSample { time: started.elapsed(), busy, awaited: hurried };
+                let Some(wait) = pace.wait(done.get(), &sample) else { return true };
+                self.pause(wait.min(POLL_INTERVAL));
+            }
+        };
+        pass::run(core, &store, &throttle)
+    }
+}
+
+/// The main loop of the scrub thread.
+pub(super) fn run(core: &Core) {
+    let scrub = &core.scrub;
+    while scrub.wait_for_manual_passes() {
+        match std::panic::catch_unwind(AssertUnwindSafe(|| scrub.background_pass(core))) {
+            Ok(Ok(report)) => scrub.finished(&report),
+            Ok(Err(PassError::Cancelled)) => scrub.progress(None),
+            Ok(Err(PassError::Failed(error))) => {
+                scrub.progress(None);
+                tracing::warn!(%error, "a scrub pass failed");
+                scrub.pause(RETRY_DELAY);
+            }
+            // A bug in the scrub need not stop the node: reads verify pages independently.
+            Err(_) => {
+                scrub.progress(None);
+                tracing::error!("the scrub panicked, and is disabled until the next start");
+                return;
+            }
+        }
+    }
+}
+
+impl Engine {
+    /// Runs a complete pass at full speed. [`Self::damaged`] then lists the damage.
+    ///
+    /// # Errors
+    /// If the disk fails in a way that is not limited to one page or frame.
+    pub fn scrub_now(&self) -> Result<ScrubReport, StorageError> {
+        self.core.scrub.manual_pass(&self.core)
+    }
+
+    /// Makes the current background pass finish at full speed.
+    pub fn hurry_scrub(&self) {
+        self.core.scrub.update(|state| state.hurried = true);
+    }
+
+    /// The progress of the scrub.
+    #[must_use]
+    pub fn scrub_status(&self) -> ScrubStatus {
+        let (options, total) = (&self.core.options, pass::total_bytes(&self.core.store()));
+        let pace = ScrubPace::new(total, options.scrub_pass, options.scrub_bytes_per_second);
+        let enabled = options.background && options.scrub_bytes_per_second > 0;
+        ScrubStatus { expected_pass: enabled.then(|| pace.length()), ..self.core.scrub.state.lock().status }
+    }
+}
+
+/// Waits until more than `after` passes are complete.
+#[cfg(test)]
+pub(super) fn wait_for_pass(engine: &Engine, after: u64) {
+    let scrub = &engine.core.scrub;
+    let mut state = scrub.state.lock();
+    while state.status.passes <= after {
+        let waited = scrub.changed.wait_for(&mut state, Duration::from_secs(60));
+        assert!(!waited.timed_out(), "the thread completes no pass");
+    }
+}

@@ -1,67 +1,64 @@
-//! How fast the scrub goes: so that a pass takes as long as it is meant to, and never faster than it may.
+//! Paces the scrub so that a pass takes the configured time and stays within the maximum rate.
 //!
-//! It gives way to the journal and to checkpoints, which somebody waits for: while they have something to write it reads
-//! nothing, unless it has fallen behind by [`LAG_PERMILLE`]. Where someone waits for the end of a pass it goes as fast as
-//! it can. [`Pace`] is told what is and says what to do: it looks at nothing itself.
+//! The scrub pauses while the journal or a checkpoint is writing, unless it already lags by [`LAG_PERMILLE`]. It runs
+//! at full speed if a caller waits for the pass. [`ScrubPace`] decides from samples alone.
 
 use std::time::Duration;
 
-/// How far it may fall behind for others' sake, in thousandths of a pass.
+/// The share of a pass by which the scrub may lag to relieve writers.
 const LAG_PERMILLE: u64 = 100;
-/// How long it waits before it looks again whether others are done.
-const BREATH: Duration = Duration::from_millis(20);
+/// The pause while the disk is busy.
+const PAUSE: Duration = Duration::from_millis(20);
 
-/// What is, as the scrub sees it.
+/// The measurements that [`ScrubPace`] decides on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seen {
-    /// Since the pass began.
+pub(crate) struct ScrubSample {
+    /// Time since the pass began.
     pub(crate) time: Duration,
-    /// The journal or a checkpoint has something to write.
+    /// Whether the journal or a checkpoint has pending writes.
     pub(crate) busy: bool,
-    /// Somebody waits for the end of the pass.
+    /// Whether a caller waits for the pass.
     pub(crate) awaited: bool,
 }
 
 /// The pace of one pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct ScrubPace {
     total_bytes: u64,
     /// How long the pass takes.
     length: Duration,
 }
 
-impl Pace {
-    /// For a pass over so many bytes, which is to take `wished`, and goes at `most` bytes a second at most.
-    pub(crate) fn new(total_bytes: u64, wished: Duration, most: u64) -> Self {
-        let least = u128::from(total_bytes) * 1_000_000_000 / u128::from(most.max(1));
-        let least = Duration::from_nanos(u64::try_from(least).unwrap_or(u64::MAX));
-        Self { total_bytes: total_bytes.max(1), length: wished.max(least) }
+impl ScrubPace {
+    /// Spreads `total_bytes` over the `target` duration, or longer if `max_rate` (bytes per second) requires it.
+    pub(crate) fn new(total_bytes: u64, target: Duration, max_rate: u64) -> Self {
+        let shortest = u128::from(total_bytes) * 1_000_000_000 / u128::from(max_rate.max(1));
+        let shortest = Duration::from_nanos(u64::try_from(shortest).unwrap_or(u64::MAX));
+        Self { total_bytes: total_bytes.max(1), length: target.max(shortest) }
     }
 
-    /// How long a pass takes.
     pub(crate) fn length(&self) -> Duration {
         self.length
     }
 
-    /// When so many bytes are due.
+    /// The time at which `done_bytes` should have been read.
     fn due_at(&self, done_bytes: u64) -> Duration {
         let done = done_bytes.min(self.total_bytes);
         let nanos = self.length.as_nanos() * u128::from(done) / u128::from(self.total_bytes);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// How long to wait when so much is done, before the next piece or the end; nothing if it is to go on now. After a
-    /// wait, to be asked again.
-    pub(crate) fn wait(&self, done_bytes: u64, seen: &Seen) -> Option<Duration> {
-        if seen.awaited {
+    /// How long to pause after `done_bytes`; `None` to continue. Call it again after each pause.
+    pub(crate) fn wait(&self, done_bytes: u64, sample: &ScrubSample) -> Option<Duration> {
+        if sample.awaited {
             return None;
         }
         let due_at = self.due_at(done_bytes);
-        if let Some(early) = due_at.checked_sub(seen.time).filter(|early| !early.is_zero()) {
+        if let Some(early) = due_at.checked_sub(sample.time).filter(|early| !early.is_zero()) {
             return Some(early);
         }
-        let lag = seen.time - due_at;
+        let lag = sample.time - due_at;
         let may_lag = lag.as_nanos() < self.length.as_nanos() * u128::from(LAG_PERMILLE) / 1000;
-        (seen.busy && may_lag && done_bytes < self.total_bytes).then_some(BREATH)
+        (sample.busy && may_lag && done_bytes < self.total_bytes).then_some(PAUSE)
     }
 }

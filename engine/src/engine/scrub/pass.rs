@@ -1,65 +1,56 @@
-//! One pass: the pages, what they prove together, the journal, the slots.
+//! One pass of the scrub: the slots, the pages, their digest, and the journal.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber};
 
-use super::RepairError;
-use super::background::ScrubReport;
+use super::ScrubReport;
 use super::repair::zero_free_pages;
 use crate::engine::Core;
 use crate::journal::BadPart;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamagedPart, FoundBy};
+use crate::store::slots::SlotDamage;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 
-/// What is read at a time, in pages: 1 MiB.
+/// Pages per read, 1 MiB.
 const PIECE_PAGES: u32 = 128;
-/// The same of the journal, in bytes.
+/// Bytes of journal per read.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Pages that the end of a pass reads while checkpoints wait: what had a version whenever the pass came by.
+/// The most pages that the digest check reads while it blocks checkpoints. These are the pages that the pass skipped
+/// because they had a version in memory.
 const PROOF_PAGES: usize = 4096;
 
-/// Whoever waits for a checkpoint looks so often whether the pass is still wanted.
-const CHECKPOINT_LOOK: Duration = Duration::from_millis(200);
+/// How often a pass that waits for a checkpoint checks for cancellation.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why a pass ended before its end.
-pub(super) enum Ended {
-    /// Nobody wants it any more, or another generation was switched in.
-    GivenUp,
-    /// The disk.
-    Failed(StorageError),
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PassError {
+    #[error("the pass was cancelled, or its generation was replaced")]
+    Cancelled,
+    #[error(transparent)]
+    Failed(#[from] StorageError),
 }
 
-impl From<StorageError> for Ended {
-    fn from(error: StorageError) -> Self {
-        Self::Failed(error)
-    }
-}
-
-/// Hears after each piece how many bytes were read, waits as long as it likes, and says whether to go on.
+/// Called after each piece with its size in bytes. May block. Returns whether to continue.
 pub(super) type Pause<'a> = &'a dyn Fn(u64) -> bool;
 
-/// How many bytes a pass reads, about.
+/// An estimate of the bytes that a pass reads.
 pub(super) fn total_bytes(store: &Store) -> u64 {
     let pages = u64::from(store.readers.newest().superblock.page_count);
     pages * PAGE_BYTES as u64 + store.journal.stats().bytes_kept
 }
 
-/// Makes a pass.
-pub(super) fn run(core: &Core, store: &Store, pause: Pause<'_>) -> Result<ScrubReport, Ended> {
+pub(super) fn run(core: &Core, store: &Store, pause: Pause<'_>) -> Result<ScrubReport, PassError> {
     let started = Instant::now();
     let before = store.data.register().counts().found;
     let mut report = ScrubReport::default();
     slots(core, store)?;
     pages(core, store, &mut report, pause)?;
-    report.proven = prove(core, store, pause)?;
-    zero_free_pages(core, store).map_err(|error| match error {
-        RepairError::Storage(error) => Ended::Failed(error),
-        other => Ended::Failed(StorageError::Poisoned(other.to_string())),
-    })?;
+    report.proven = check_digest(core, store, pause)?;
+    zero_free_pages(core, store)?;
     journal(core, store, &mut report, pause)?;
     report.found = store.data.register().counts().found - before;
     report.took = started.elapsed();
@@ -67,25 +58,26 @@ pub(super) fn run(core: &Core, store: &Store, pause: Pause<'_>) -> Result<ScrubR
     Ok(report)
 }
 
-fn go_on(core: &Core, store: &Store, pause: Pause<'_>, bytes: u64) -> Result<(), Ended> {
-    if pause(bytes) && core.store().generation == store.generation { Ok(()) } else { Err(Ended::GivenUp) }
+fn pause_or_cancel(core: &Core, store: &Store, pause: Pause<'_>, bytes: u64) -> Result<(), PassError> {
+    if pause(bytes) && core.store().generation == store.generation { Ok(()) } else { Err(PassError::Cancelled) }
 }
 
-fn pages(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), Ended> {
+fn pages(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), PassError> {
     let mut first = 0;
     while let Some(count) = piece(core, store, PageNumber(first)) {
         first += count;
         let bytes = u64::from(count) * PAGE_BYTES as u64;
         report.pages += u64::from(count);
         report.bytes += bytes;
-        go_on(core, store, pause, bytes)?;
+        pause_or_cancel(core, store, pause, bytes)?;
     }
     Ok(())
 }
 
-/// Looks at some pages from `first` on; how many, or `None` at the end. The order of its steps is argued in [`super`].
+/// Verifies the piece that starts at `first`. Returns its page count, or `None` at the end of the file. [`super`]
+/// explains the order of the steps.
 fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
-    let _alone = core.scrub.between_pieces();
+    let _piece = core.scrub.between_pieces();
     let reader = store.readers.open();
     let page_count = reader.state().superblock.page_count;
     let count = page_count.saturating_sub(first.0).min(PIECE_PAGES);
@@ -105,14 +97,14 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
                 store.data.retry_unreadable(number);
             }
         } else {
-            compare_alone(store, number);
+            verify_single_page(store, number);
         }
     }
     Some(count)
 }
 
-/// A page by itself, where the disk could not read all of a piece. If it cannot read this one, it is damaged.
-fn compare_alone(store: &Store, number: PageNumber) {
+/// Reads and verifies a single page. A page that the disk cannot read counts as damaged.
+fn verify_single_page(store: &Store, number: PageNumber) {
     let (mut page, began) = (Page::zeroed(), Instant::now());
     match store.data.read_from_disk(number, page.bytes_mut()) {
         Ok(()) => store.data.compare(number, &page, FoundBy::Scrub),
@@ -120,31 +112,30 @@ fn compare_alone(store: &Store, number: PageNumber) {
     }
 }
 
-/// Whether the pages are, all together, those of the finished checkpoint. While this runs, no checkpoint does; one that runs
-/// is waited for, as long as the pass is wanted.
-fn prove(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Ended> {
-    let _one = loop {
-        if let Some(one) = core.maintenance.try_lock_for(CHECKPOINT_LOOK) {
-            break one;
+/// Whether the pages match the digest of the finished checkpoint. Waits for a running checkpoint and blocks new ones.
+fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, PassError> {
+    let _maintenance = loop {
+        if let Some(guard) = core.maintenance.try_lock_for(CANCEL_POLL_INTERVAL) {
+            break guard;
         }
-        go_on(core, store, pause, 0)?;
+        pause_or_cancel(core, store, pause, 0)?;
     };
-    let meta = core.meta.lock().value.clone();
-    // One that was given up, for want of space, has left a mixture behind. The next one goes on from there.
+    let meta = core.meta.lock().value;
+    // A checkpoint that ran out of space has left a mixture, which the next checkpoint completes.
     if meta.generation != store.generation || meta.checkpoint_running() {
         return Ok(false);
     }
     let Some(page_count) = page_count(store, meta.checkpoint.txn_id)? else { return Ok(false) };
     let (_, unknown) = store.data.sums().digest(page_count, PROOF_PAGES);
     for number in unknown {
-        compare_alone(store, number);
+        verify_single_page(store, number);
     }
     let (digest, unknown) = store.data.sums().digest(page_count, 1);
     if !unknown.is_empty() {
         return Ok(false);
     }
     if digest == meta.checkpoint.digest {
-        store.data.register().clear(DamagedPart::State, "the pages have the digest that they must have");
+        store.data.register().clear(DamagedPart::State, "the pages have the expected digest");
         return Ok(true);
     }
     let what = format!(
@@ -157,7 +148,8 @@ fn prove(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Ended> {
     Ok(false)
 }
 
-/// The page count of the finished checkpoint, from the file's own page 0; `None` if that is not the checkpoint's.
+/// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is damaged or belongs
+/// to another state.
 pub(super) fn page_count(store: &Store, checkpointed: calamus_disk::ids::TxnId) -> Result<Option<u32>, StorageError> {
     if store.data.register().has_page(PageNumber(0)) {
         return Ok(None);
@@ -171,7 +163,7 @@ pub(super) fn page_count(store: &Store, checkpointed: calamus_disk::ids::TxnId) 
     Ok(superblock.map(|superblock| superblock.page_count))
 }
 
-fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), Ended> {
+fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), PassError> {
     let mut from = LogIndex(0);
     while let Some(piece) = store.journal.look_at_disk(from, PIECE_BYTES)? {
         let position_before = |index: LogIndex| store.journal.position(LogIndex(index.0.checked_sub(1)?));
@@ -182,20 +174,20 @@ fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_
                 _ => false,
             };
             if was_read && piece.bad.iter().all(|bad| bad.part != part) {
-                store.data.register().clear(part, "the scrub does not find it any more");
+                store.data.register().clear(part, "the scrub no longer finds it");
             }
         }
-        mend_or_note(store, piece.bad)?;
+        repair_or_register(store, piece.bad)?;
         from = piece.next;
         report.frames += piece.frames;
         report.bytes += piece.bytes;
-        go_on(core, store, pause, piece.bytes)?;
+        pause_or_cancel(core, store, pause, piece.bytes)?;
     }
     Ok(())
 }
 
 /// Rewrites the bad parts of the journal that this node can rebuild, and registers the others.
-pub(super) fn mend_or_note(store: &Store, bad: Vec<BadPart>) -> Result<(), StorageError> {
+pub(super) fn repair_or_register(store: &Store, bad: Vec<BadPart>) -> Result<(), StorageError> {
     for BadPart { part, error, rebuilt } in bad {
         let damage = Damage::new(part, &error, FoundBy::Scrub);
         let mended = match rebuilt {
@@ -203,7 +195,7 @@ pub(super) fn mend_or_note(store: &Store, bad: Vec<BadPart>) -> Result<(), Stora
             None => false,
         };
         if mended {
-            store.data.register().clear(part, "made anew");
+            store.data.register().clear(part, "rebuilt");
             store.data.register().note_mended(&damage);
         } else {
             store.data.register().note(damage);
@@ -212,22 +204,24 @@ pub(super) fn mend_or_note(store: &Store, bad: Vec<BadPart>) -> Result<(), Stora
     Ok(())
 }
 
-/// `node.meta` and `vote`, which are mended from memory.
+/// Verifies `node.meta` and `vote`, and repairs them from memory.
 fn slots(core: &Core, store: &Store) -> Result<(), StorageError> {
     let mut found = Vec::new();
-    let meta = core.meta.lock().scrub();
+    let meta = core.meta.slots.lock().scrub();
     let vote = core.vote_file.lock().scrub();
     for scrubbed in [meta, vote] {
         match scrubbed {
             Ok(bad) => found.extend(bad),
-            // A write of it has failed: what it holds is not known, and the engine has stopped for that.
+            // A write to the file has failed. Its content is unknown, and the engine has already stopped.
             Err(StorageError::Poisoned(_)) => {}
             Err(error) => return Err(error),
         }
     }
-    for slot in found {
-        let error = StorageError::corrupted(slot.file, slot.offset, slot.what);
-        store.data.register().note_mended(&Damage::new(DamagedPart::Slot, &error, FoundBy::Scrub));
-    }
+    found.iter().for_each(|slot| note_repaired_slot(store, slot, FoundBy::Scrub));
     Ok(())
+}
+
+pub(crate) fn note_repaired_slot(store: &Store, slot: &SlotDamage, found_by: FoundBy) {
+    let error = StorageError::corrupted(&slot.file, slot.offset, &slot.what);
+    store.data.register().note_mended(&Damage::new(DamagedPart::Slot, &error, found_by));
 }

@@ -1,26 +1,24 @@
-//! Putting right what is damaged, with bytes that somebody else has.
+//! Repairs damaged pages and frames with copies from other nodes.
 //!
-//! # Which bytes are taken
+//! # Verifying a copy
 //!
-//! Whoever offers them need not be believed: they are taken only if they are what must stand there.
-//! - *A page* whose checksum is known ([`crate::store`]): the bytes must carry it.
-//! - *A page* whose checksum is not known, as it was damaged before anybody read it in this process: the digest of the
-//!   finished checkpoint is a sum over all pages, so it says what the pages that are not known add to it. If all others
-//!   are known, that is, after one pass of the scrub, bytes are taken that add exactly that. Where several pages are not
-//!   known, what is offered for each is kept until there is something for all of them.
-//! - *A frame*: its chain value, which covers all of its bytes and the whole log before it, is in memory.
+//! The engine does not trust the sender.
+//! - *A page with a known checksum* ([`crate::store`]): the copy must have that checksum.
+//! - *A page with an unknown checksum,* damaged before this process first read it: the digest of the finished
+//!   checkpoint is a sum over all pages. After one scrub pass all other pages are known, and the copy must contribute
+//!   exactly the difference. If several pages are unknown, the engine keeps their copies until it can check them
+//!   together.
+//! - *A frame:* the copy must match the chain value in memory, which covers the frame and the whole log before it.
 //!
-//! # How they are written
+//! # Writing a page
 //!
-//! *A page* is written in its place, where its damaged bytes stand, and synced; no checkpoint runs meanwhile. Then it is
-//! read from the disk and compared, and leaves the register. *Crash within:* the page is torn, or as bad as before, or
-//! right. Where it is not right its checksum says so, or it is an old content, which it was before. No version of another
-//! page, and no other file, is written. Recovery needs nothing new: what is written is the page as of the finished
-//! checkpoint, one of the contents that the file may hold while a checkpoint runs.
+//! The engine blocks checkpoints, overwrites the page in place, and syncs. It then reads the page back from the disk,
+//! verifies it, and removes it from the damage register. It writes no other page or file.
 //!
-//! Readers may hold slices of the map where the damaged page stands: they see it become right.
+//! *A crash* leaves the page repaired, unchanged or torn. A torn page fails its checksum. Recovery needs no special
+//! case: the copy is the page at the finished checkpoint, which the file may hold during any checkpoint.
 //!
-//! *A frame*: see `journal/scrub.rs`.
+//! A reader that holds a mapped slice of the damaged page sees the bytes change. The journal rewrites frames itself.
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
@@ -33,54 +31,50 @@ use crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 use crate::store::versions::Image;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
-/// Why bytes were not taken. Nothing was written, unless it is an error of the disk.
+/// Why a repair failed. Nothing was written, except possibly after a disk error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RepairError {
-    /// Nothing is wrong with it, or not any more.
+    /// The part is not damaged, or is already repaired.
     #[error("{0} is not damaged")]
     NotDamaged(DamagedPart),
-    /// They are no page, or another page's.
+    /// The bytes are not a valid copy of this page.
     #[error("these {bytes} bytes are not page {page}: they do not carry its checksum")]
     NotThePage {
         /// The page.
         page: PageNumber,
-        /// How many bytes.
+        /// The length of the copy.
         bytes: usize,
     },
-    /// The page, as it is at another time, or was made up.
-    #[error(
-        "this is page {page} as it is at another time: its checksum is {found:016x}; offer it again from elsewhere"
-    )]
+    /// The copy is another version of the page, or is forged.
+    #[error("this is another version of page {page}: its checksum is {found:016x}; try a copy from another node")]
     OtherVersion {
         /// The page.
         page: PageNumber,
         /// The checksum that was offered.
         found: u64,
     },
-    /// It is not known yet what the page must hold.
-    #[error(
-        "which checksum page {0} must have is known when a scrub has read all other pages; try again behind the next pass"
-    )]
+    /// The expected checksum of the page is not known yet.
+    #[error("the checksum of page {0} is unknown until the scrub has read all other pages; retry after the next pass")]
     NotKnownYet(PageNumber),
-    /// It is kept until something is offered for the other damaged pages, too: they are right or wrong together.
-    #[error("page {0} is kept until each of the other damaged pages was offered, too")]
+    /// The copy is kept until the other damaged pages have copies too. They can only be verified together.
+    #[error("page {0} is kept until the other damaged pages have copies too")]
     Kept(PageNumber),
-    /// The frame is not the one that this node has had, or it is not kept any more.
+    /// The frame differs from this node's frame, or has been purged.
     #[error("this is not the frame that the journal must hold")]
     OtherFrame,
-    /// The disk: it could not be written, or is not there when it is read.
+    /// The disk failed to write the copy or to read it back.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
 impl Engine {
-    /// What is known to be damaged now.
+    /// The known damage that is not repaired yet.
     #[must_use]
     pub fn damaged(&self) -> Vec<Damage> {
         let store = self.core.store();
         let register = store.data.register();
-        // Frames that are purged are nobody's concern any more.
+        // Damage in purged frames no longer matters.
         let first = store.journal.first_kept();
         register.retain(|damage| match damage.part {
             DamagedPart::Frame(log_id) => {
@@ -92,20 +86,19 @@ impl Engine {
         register.list()
     }
 
-    /// How much damage there is, and was.
+    /// Counts of current and past damage.
     #[must_use]
     pub fn damage_counts(&self) -> DamageCounts {
         self.core.store().data.register().counts()
     }
 
-    /// Puts a damaged page right with `bytes`, if those are what it must hold by the checksum that is known of it, or by
-    /// the digest. Durable when this returns.
+    /// Durably replaces a damaged page with `bytes`, if they match its expected checksum or the digest.
     ///
     /// # Errors
-    /// Why not. After [`RepairError::Storage`] the page is as damaged as before.
+    /// If the copy is rejected, or the disk fails. After [`RepairError::Storage`] the page is still damaged.
     pub fn repair_page(&self, number: PageNumber, bytes: &[u8]) -> Result<(), RepairError> {
         let core = &self.core;
-        let _one = core.maintenance.lock();
+        let _maintenance = core.maintenance.lock();
         let store = core.store();
         let part = DamagedPart::Page(number);
         if !store.data.register().has_page(number) {
@@ -118,16 +111,16 @@ impl Engine {
             return Err(error.into());
         }
         match store.data.sums().get(number) {
-            Some(expected) if expected == page.checksum() => write(core, &store, number, page),
+            Some(expected) if expected == page.checksum() => Ok(write(core, &store, number, page)?),
             Some(_) => Err(RepairError::OtherVersion { page: number, found: page.checksum() }),
             None => offer(core, &store, number, page),
         }
     }
 
-    /// Puts a damaged frame right with `frame`, if that is the one that must stand there. Durable when this returns.
+    /// Durably replaces a damaged frame with `frame`, if it matches the expected chain value.
     ///
     /// # Errors
-    /// Why not.
+    /// If the copy is rejected, or the disk fails.
     pub fn repair_frame(&self, frame: &Frame) -> Result<(), RepairError> {
         let store = self.core.store();
         let part = DamagedPart::Frame(frame.log_id());
@@ -143,20 +136,20 @@ impl Engine {
             return Err(bad.error.into());
         }
         store.data.register().clear(part, "written again");
-        // A bad block of the disk takes the frame's neighbours with it, and the next start needs them too.
-        pass::mend_or_note(&store, store.journal.look_around(index)?)?;
+        // A bad disk block also damages the frame's neighbours, which the next start needs too.
+        pass::repair_or_register(&store, store.journal.look_around(index)?)?;
         Ok(())
     }
 
-    /// The contents that this node has of a page, newest first: of its versions, and of its data file. For another node,
-    /// whose page is damaged: which of them it needs, its checksum says.
+    /// Returns this node's copies of a page from memory and from the data file, newest first. A node that repairs the
+    /// page selects one by its checksum.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// If the disk fails.
     #[doc(hidden)]
     pub fn copies_of_page(&self, number: PageNumber) -> Result<Vec<Box<Page>>, StorageError> {
         let store = self.core.store();
-        // Held, so that no checkpoint writes the page while it is read.
+        // The reader stops checkpoints from writing newer versions during the read.
         let reader = store.readers.open();
         if number.0 >= reader.state().superblock.page_count {
             return Ok(Vec::new());
@@ -175,7 +168,7 @@ impl Engine {
         } else if let Ok(Some(page)) = store.data.read_unverified(number)
             && checksum::verify(number, &page)
         {
-            // The file's own is older than a version, and a checkpoint may be writing it: its checksum says what it is.
+            // A checkpoint may be overwriting this older copy, but the checksum shows that it is whole.
             copies.push(page);
         }
         Ok(copies)
@@ -193,7 +186,7 @@ impl Store {
         self.journal.read(from, until, max_bytes).inspect_err(|error| self.note_damage(error))
     }
 
-    /// Registers the frame that an error of the journal names as damaged.
+    /// Registers the damaged frame that a journal error names, if any.
     pub(crate) fn note_damage(&self, error: &StorageError) {
         if let StorageError::DamagedFrame { log_id, .. } = error {
             self.data.register().note(Damage::new(DamagedPart::Frame(*log_id), error, FoundBy::Read));
@@ -209,7 +202,7 @@ impl Store {
         };
         for (number, bytes) in (first.0..).map(PageNumber).zip(buffer.as_chunks_mut::<PAGE_BYTES>().0) {
             let page = Page::from_ref(bytes);
-            // An erased page and an old one pass their own checksum.
+            // A zeroed page and a stale page both pass their own checksum.
             let is_expected =
                 self.data.sums().get(number).map_or(page.checksum() != 0, |known| known == page.checksum());
             if !was_read || !is_expected || self.data.register().has_page(number) || !checksum::verify(number, page) {
@@ -219,7 +212,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads one page again, by the steps that keep the scrub from false alarms: see [`super`].
+    /// Reads one page again, with the scrub's steps against false alarms: see [`super`].
     fn copy_suspect(&self, number: PageNumber, bytes: &mut [u8; PAGE_BYTES]) -> Result<(), StorageError> {
         let reader = self.readers.open();
         if number.0 >= reader.state().superblock.page_count {
@@ -236,24 +229,23 @@ impl Store {
     }
 }
 
-fn write(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), RepairError> {
-    store.data.repair(number, page).map_err(|error| {
+fn write(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), StorageError> {
+    store.data.repair(number, page).inspect_err(|error| {
         if let StorageError::Io { .. } = error {
-            // A failed write or sync is not tried again: nothing is written into the file behind it.
-            core.fail(&error);
+            // A failed write or sync is not retried, and nothing is written to the file after it.
+            core.fail(error);
         }
-        error.into()
     })
 }
 
-/// A page whose checksum is not known: it is right if it is what the digest lacks, with those offered before.
+/// Repairs a page with an unknown checksum, once this copy and the earlier ones complete the digest.
 fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), RepairError> {
-    let meta = core.meta.lock().value.clone();
+    let meta = core.meta.lock().value;
     let not_known = Err(RepairError::NotKnownYet(number));
     if meta.checkpoint_running() || meta.generation != store.generation {
         return not_known;
     }
-    // The length stands on page 0; if that one is offered, on what is offered.
+    // The page count is in page 0. If that is the damaged page, take the count from the copy.
     let page_count = match pass::page_count(store, meta.checkpoint.txn_id)? {
         Some(page_count) => page_count,
         None if number == PageNumber(0) => match crate::tree::page::superblock::Superblock::decode(page) {
@@ -281,14 +273,14 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
         return Err(RepairError::OtherVersion { page: number, found: page.checksum() });
     }
     let proven = std::mem::take(&mut *offers);
-    proven.iter().try_for_each(|(number, page)| write(core, store, *number, page))
+    Ok(proven.iter().try_for_each(|(number, page)| write(core, store, *number, page))?)
 }
 
-/// Pages that are damaged and must be free: they are zeros, and nobody is needed to say so.
-pub(super) fn zero_free_pages(core: &Core, store: &Store) -> Result<(), RepairError> {
+/// Repairs damaged free pages. They must be zero, so no copy is needed.
+pub(super) fn zero_free_pages(core: &Core, store: &Store) -> Result<(), StorageError> {
     for damage in store.data.register().list() {
         let DamagedPart::Page(number) = damage.part else { continue };
-        let _one = core.maintenance.lock();
+        let _maintenance = core.maintenance.lock();
         if store.data.sums().get(number) == Some(0)
             && store.data.register().has_page(number)
             && store.versions.newest_at(number, TxnId(u64::MAX)).is_none()
