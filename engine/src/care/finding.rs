@@ -1,11 +1,11 @@
-//! What a check finds: where, what, what it means, what to do about it.
+//! The findings of a directory check, with their consequences and remedies.
 
 use std::path::PathBuf;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
-/// Kinds of trouble; each has one consequence, and one thing to do next.
+/// The kind of a [`Finding`]. It determines the consequence and the remedy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FindingKind {
@@ -13,28 +13,28 @@ pub enum FindingKind {
     Slots,
     /// One slot of `node.meta` or `vote` is bad; the other one has the content.
     OneSlot,
-    /// A part of `node.meta` or `vote` in which nothing of the newest content stands.
+    /// An unused part of `node.meta` or `vote` is damaged.
     UnusedPart,
-    /// Files that are sound, each by itself, and do not belong together.
+    /// The files are valid individually but contradict each other.
     Disagreement,
-    /// Frames that were durable and cannot be read.
+    /// Durable frames are unreadable.
     Journal,
-    /// A page of which nothing, or not all, can be relied on.
+    /// A page is partly or wholly invalid.
     Page,
-    /// A free page that is not zeros.
+    /// A free page is not zero.
     FreePage,
-    /// An allocated page that belongs to nothing.
+    /// An allocated page is unreachable.
     LostPage,
-    /// The data file has not the length that its pages need.
+    /// The length of the data file does not match its page count.
     Length,
-    /// All pages are sound, and are not those of one state.
+    /// Every page is valid, but together they do not match the digest.
     Digest,
-    /// The disk refuses to read.
+    /// The disk reports a read error.
     Unreadable,
 }
 
 impl FindingKind {
-    /// One word for it, for programs.
+    /// A machine-readable name.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -52,34 +52,32 @@ impl FindingKind {
         }
     }
 
-    /// What it means for who uses the database.
+    /// The consequence for users of the database.
     #[must_use]
     pub fn consequence(self) -> &'static str {
         match self {
-            Self::Slots => "the node does not start: what it promised, a vote or a checkpoint, is lost",
-            Self::OneSlot => "none for what is stored: the other slot has the same, and the next start mends this one",
-            Self::UnusedPart => "none for what is stored, but the disk does not keep what is written to it",
-            Self::Disagreement => {
-                "one of the files is older than what was acknowledged; the node must not be relied on"
-            }
-            Self::Journal => "the node does not start; transactions behind the data file's state may be lost",
-            Self::Page => "reads that need the page fail, those that do not are right",
-            Self::FreePage => "none for what is stored; the file is not equal to those of other replicas",
-            Self::LostPage => "none for what is stored, if nothing else is found; else it may belong to a damaged page",
-            Self::Length => "pages at the end are missing, or space is taken by bytes that belong to nothing",
-            Self::Digest => "a page is an older one, or another's, with a checksum that fits: reads may be wrong",
-            Self::Unreadable => "what stands there cannot be had from this disk",
+            Self::Slots => "the node does not start: its vote or its checkpoint is lost",
+            Self::OneSlot => "no data is lost: the next start repairs this slot from the other one",
+            Self::UnusedPart => "no data is lost, but the disk is unreliable",
+            Self::Disagreement => "one of the files lacks acknowledged writes; do not rely on this node",
+            Self::Journal => "the node does not start; transactions after the last checkpoint may be lost",
+            Self::Page => "reads that need the page fail; other reads are correct",
+            Self::FreePage => "no data is lost, but the file differs from those of other replicas",
+            Self::LostPage => "no data is lost if this is the only finding; otherwise a damaged page may refer to it",
+            Self::Length => "pages at the end are missing, or extra bytes waste space",
+            Self::Digest => "a stale or foreign page has a valid checksum: reads may be wrong",
+            Self::Unreadable => "the data at this position cannot be read from this disk",
         }
     }
 
-    /// What to do next.
+    /// The recommended remedy.
     #[must_use]
     pub fn next(self) -> &'static str {
         match self {
             Self::OneSlot | Self::UnusedPart | Self::FreePage | Self::LostPage => {
                 "test the disk; in a cluster, let the node join again in an empty directory when it suits you"
             }
-            Self::Unreadable => "look at the disk and at the permissions; then as for damage: see operations/damage.md",
+            Self::Unreadable => "check the disk and the permissions, then see operations/damage.md",
             _ => {
                 "in a cluster: keep a copy of the directory, remove it, let the node join again; \
                  alone: restore a backup, or save what is left with `calamus salvage`"
@@ -88,29 +86,28 @@ impl FindingKind {
     }
 }
 
-/// One trouble.
+/// One problem in a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Finding {
-    /// What kind it is of.
+    /// The kind of problem.
     pub kind: FindingKind,
     /// The file.
     pub file: PathBuf,
-    /// Where in the file, in bytes.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// The page, if it is about one.
+    /// The affected page, if any.
     pub page: Option<PageNumber>,
-    /// What was found.
+    /// A description of the problem.
     pub what: String,
 }
 
 impl Finding {
-    /// A trouble of no page.
     pub(super) fn new(kind: FindingKind, file: impl Into<PathBuf>, offset: u64, what: impl Into<String>) -> Self {
         Self { kind, file: file.into(), offset, page: None, what: what.into() }
     }
 
-    /// What an error of the disk, or of the bytes on it, says.
+    /// Converts a storage error. An I/O error becomes [`FindingKind::Unreadable`], whatever `kind` is.
     pub(super) fn of(kind: FindingKind, error: &StorageError) -> Self {
         if let Some((file, offset, what)) = error.damage() {
             let page = if let StorageError::DamagedPage { page, .. } = error { Some(*page) } else { None };

@@ -1,12 +1,12 @@
-//! Looking at a directory that no node has open, without changing a byte of it.
+//! Tools for a closed directory. None of them changes it.
 //!
-//! [`check_directory`] finds all that is wrong with one. [`OfflineState`] is the state as recovery would build it (the
-//! data file, and the frames from the checkpoint to the target over it), but in memory; with `upto`, replay goes on to
-//! that entry: two directories as a crash left them can so be compared at a common index. [`inspect_page`] takes one page
-//! apart. [`salvage()`] copies what can still be read into a new database. What the journal holds, [`mod@crate::journal`]
-//! tells: [`crate::journal::survey`].
+//! - [`check_directory`] lists all damage.
+//! - [`OfflineState`] builds in memory the state that recovery would build. It can replay further, so that two crashed
+//!   directories can be compared at a common index.
+//! - [`inspect_page`] decodes one page. [`crate::journal::survey`] describes the journal.
+//! - [`salvage()`] copies the readable data into a new database.
 //!
-//! What is not at the crate's root is for tools, and not covered by [what is promised](crate#what-is-stable).
+//! Items that the crate root does not export are for tools, and are not [stable](crate#what-is-stable).
 
 mod check;
 mod finding;

@@ -1,8 +1,7 @@
-//! One page of a stopped node's data file, taken apart.
+//! Decodes one page of a closed directory's data file.
 //!
-//! The page is shown as it stands in the file, without the journal over it: it is what rotted or did not. While a
-//! checkpoint was under way at the end, the file may be any mixture of two states, and a page that does not match its
-//! checksum is then what recovery is there for: [`PageReport::checkpoint_under_way`] says so.
+//! The page is shown as it is in the file, without replaying the journal. After an interrupted checkpoint
+//! ([`PageReport::checkpoint_under_way`]), a wrong checksum may only mean a torn page that recovery will complete.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,40 +17,40 @@ use crate::tree::btree::node::{Damage, Node, Payload};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, PageKind, checksum};
 
-/// A page, taken apart.
+/// A decoded page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PageReport {
-    /// Its number.
+    /// The page number.
     pub number: PageNumber,
-    /// Where it begins in the data file, in bytes.
+    /// The byte offset in the data file.
     pub offset: u64,
-    /// What it holds; `None` for a kind that does not exist.
+    /// The kind of page; `None` if it is invalid.
     pub kind: Option<PageKind>,
-    /// The checksum that it carries.
+    /// The stored checksum.
     pub checksum: u64,
-    /// The checksum that its bytes have; 0 for a free page.
+    /// The checksum computed from the bytes; 0 for a free page.
     pub computed: u64,
-    /// Whether a checkpoint was under way, so that the page may be a mixture that recovery would make whole.
+    /// Whether a checkpoint was interrupted, so that the page may be torn.
     pub checkpoint_under_way: bool,
-    /// What is in it, as far as it can be read.
+    /// The content, as far as it can be decoded.
     pub content: PageContent,
-    /// What is wrong with its structure, where reading ended.
+    /// The structural damage that stopped decoding, if any.
     pub damage: Option<String>,
 }
 
-/// What is in a page.
+/// The content of a page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PageContent {
     /// Page 0.
     Superblock(Superblock),
-    /// So many pages are set as allocated.
+    /// The number of pages that the bitmap marks as allocated.
     Bitmap(u32),
     /// The entries of a leaf, in slot order.
     Leaf(Vec<LeafEntry>),
     /// The key and the child of each slot; the key of the first is empty.
     Branch(Vec<(Vec<u8>, PageNumber)>),
-    /// Free, a part of a large value, or nothing that can be read.
+    /// A free page, a part of a large value, or undecodable bytes.
     Opaque,
 }
 
@@ -67,14 +66,14 @@ pub struct LeafEntry {
     pub value_bytes: u32,
     /// The first page of its value's run, if the value is not in the leaf.
     pub run: Option<PageNumber>,
-    /// What it is if the leaf is one of a multi-value tree, which a page does not say: how many values stand under the key.
+    /// The number of values under the key, assuming a multi-value tree. A page does not record its kind of tree.
     pub many: Option<u64>,
-    /// The root of the tree of values, if it is one.
+    /// The root of the key's tree of values, if it has one.
     pub many_root: Option<PageNumber>,
 }
 
 impl PageReport {
-    /// Whether the page carries its checksum (or is free and all zeros), and its structure can be read to the end.
+    /// Whether the checksum is valid (or the page is zero), and the whole page can be decoded.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.checksum == self.computed && self.damage.is_none()
@@ -105,14 +104,13 @@ impl PageReport {
                 read.map_err(|damage| damage.0)
             }
             Some(PageKind::Overflow | PageKind::Free) => Ok(()),
-            None => Err("it is of no known kind"),
+            None => Err("the page has no known kind"),
         };
         let (checksum, damage) = (page.checksum(), read.err().map(str::to_owned));
         Self { number, offset: offset_of(number), kind, checksum, computed, checkpoint_under_way, content, damage }
     }
 }
 
-/// How many pages a bitmap says are allocated.
 fn allocated(number: PageNumber, page: &Page) -> u32 {
     let start = number.0 / PAGES_PER_GROUP * PAGES_PER_GROUP;
     let group = start..start.saturating_add(PAGES_PER_GROUP);
@@ -146,10 +144,10 @@ fn branch(page: &Page, children: &mut Vec<(Vec<u8>, PageNumber)>) -> Result<(), 
     Ok(())
 }
 
-/// Takes a page of a directory's data file apart; `None` if the file ends before it. Changes nothing.
+/// Decodes one page of a directory's data file without changing it. Returns `None` if the file ends before the page.
 ///
 /// # Errors
-/// [`OpenError::Locked`] while a node runs on it; `node.meta` or the data file that cannot be read.
+/// [`OpenError::Locked`] if a node has the directory open. Also fails if `node.meta` or the data file is unreadable.
 pub fn inspect_page(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -158,7 +156,7 @@ pub fn inspect_page(
     let _lock = take_read_lock(&**disk, directory)?;
     let meta = read_meta(&**disk, directory)?;
     let home = Paths::generation(directory, meta.generation);
-    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Read, 1 << 40)?;
+    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Read, super::state::MAP_BYTES)?;
     let under_way = meta.checkpoint.log_id != meta.target.log_id;
     Ok(data.read_unverified(number)?.map(|page| PageReport::of(number, &page, under_way)))
 }

@@ -13,7 +13,7 @@ use crate::tree::btree::TreeKind;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
 /// Under each tree the keys, with their values; those of a plain tree have one.
-type Contents = BTreeMap<String, BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>>;
+type MultiTrees = BTreeMap<String, BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>>;
 
 const BIG: &[u8] = b"k150";
 const BIG_VALUES: u32 = 3_000;
@@ -22,10 +22,10 @@ fn value(letter: char, number: u32) -> Vec<u8> {
     format!("{letter}{number:05}{}", "x".repeat(60)).into_bytes()
 }
 
-fn contents(directory: &Path) -> Contents {
+fn contents(directory: &Path) -> MultiTrees {
     let database = Database::open_with(real(), directory, options()).expect("opens");
     let read = database.read();
-    let mut all = Contents::new();
+    let mut all = MultiTrees::new();
     for info in read.list_trees().expect("readable") {
         let tree = all.entry(info.name.clone()).or_default();
         let mut keys = read.keys(&info.name).expect("readable").expect("it was listed");
@@ -45,16 +45,16 @@ fn contents(directory: &Path) -> Contents {
     all
 }
 
-struct Place {
+struct MultiTreePage {
     _temp: tempfile::TempDir,
     from: PathBuf,
     to: PathBuf,
-    all: Contents,
+    all: MultiTrees,
 }
 
 /// A multi-value tree of two levels with lists, and one key in the middle of it with a tree of values of two levels; and
 /// an empty one.
-fn place() -> Place {
+fn place() -> MultiTreePage {
     let temp = tempfile::tempdir().expect("a temporary directory");
     let (from, to) = (temp.path().join("from"), temp.path().join("to"));
     let database = Database::open_with(real(), &from, options()).expect("a new directory");
@@ -72,24 +72,24 @@ fn place() -> Place {
     database.engine().checkpoint().expect("works");
     drop(database);
     let all = contents(&from);
-    Place { _temp: temp, from, to, all }
+    MultiTreePage { _temp: temp, from, to, all }
 }
 
-fn leaves_of_lists(place: &Place) -> Vec<PageNumber> {
+fn leaves_of_lists(place: &MultiTreePage) -> Vec<PageNumber> {
     pages(
         &place.from,
         |content| matches!(content, PageContent::Leaf(entries) if entries.iter().all(|entry| entry.many.is_some() && entry.many_root.is_none())),
     )
 }
 
-fn leaf_of_big(place: &Place) -> PageNumber {
+fn leaf_of_big(place: &MultiTreePage) -> PageNumber {
     pages(
         &place.from,
         |content| matches!(content, PageContent::Leaf(entries) if entries.iter().any(|entry| entry.many_root.is_some())),
     )[0]
 }
 
-fn leaves_of_values(place: &Place) -> Vec<PageNumber> {
+fn leaves_of_values(place: &MultiTreePage) -> Vec<PageNumber> {
     pages(
         &place.from,
         |content| matches!(content, PageContent::Leaf(entries) if entries.iter().all(|entry| entry.value_bytes == 0)),
@@ -97,7 +97,7 @@ fn leaves_of_values(place: &Place) -> Vec<PageNumber> {
 }
 
 /// The branch whose separators begin with this letter: `k` for the tree's, `v` for that of the tree of values.
-fn branch(place: &Place, letter: u8) -> PageNumber {
+fn branch(place: &MultiTreePage, letter: u8) -> PageNumber {
     let found = pages(
         &place.from,
         |content| matches!(content, PageContent::Branch(children) if children.len() > 1 && children[1].0[0] == letter),
@@ -106,7 +106,7 @@ fn branch(place: &Place, letter: u8) -> PageNumber {
     found[0]
 }
 
-fn run(place: &Place) -> (SalvageReport, Contents) {
+fn run(place: &MultiTreePage) -> (SalvageReport, MultiTrees) {
     let report = salvage(&real(), &place.from, &place.to, &mut |_| {}).expect("something can be read");
     assert!(check_directory(&real(), &place.to, &mut |_| {}).expect("there").is_clean());
     let found = contents(&place.to);
@@ -161,7 +161,7 @@ fn the_values_of_a_lost_key_become_a_tree_of_their_own() {
     assert!(lost.reason.contains("tree \"many\", values of a key that is lost"), "{lost:?}");
     assert!(!found["many"].contains_key(BIG));
     let (_, kept) = found.iter().find(|(name, _)| name.starts_with("lost-page-")).expect("there");
-    let of_tree = |all: &Contents| all["many"][BIG].iter().cloned().collect::<Vec<_>>();
+    let of_tree = |all: &MultiTrees| all["many"][BIG].iter().cloned().collect::<Vec<_>>();
     assert_eq!(found.len(), 3);
     assert!(kept.keys().cloned().collect::<Vec<_>>() == of_tree(&place.all), "{} values", kept.len());
 }

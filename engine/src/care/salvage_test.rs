@@ -13,7 +13,7 @@ use crate::journal::{JournalMode, JournalOptions};
 use crate::tree::btree::TreeKind;
 use crate::tree::page::PAGE_BYTES;
 
-type Contents = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
+type PlainTrees = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 pub(super) fn options() -> EngineOptions {
     let journal = JournalOptions { segment_bytes: 4 << 20, mode: JournalMode::Inline, ..JournalOptions::default() };
@@ -25,10 +25,10 @@ pub(super) fn real() -> Arc<dyn Disk> {
 }
 
 /// All entries; of a multi-value tree, each value behind its key.
-fn contents(directory: &Path) -> Contents {
+fn contents(directory: &Path) -> PlainTrees {
     let database = Database::open_with(real(), directory, options()).expect("opens");
     let read = database.read();
-    let mut all = Contents::new();
+    let mut all = PlainTrees::new();
     for (name, state) in read.trees().expect("readable") {
         if state.kind == TreeKind::Multi {
             let mut keys = read.keys(&name).expect("readable").expect("it was listed");
@@ -52,7 +52,7 @@ fn contents(directory: &Path) -> Contents {
 
 /// Two trees of two levels whose keys do not overlap, one of three long values, one without entries, a multi-value tree
 /// with a list and a tree of values; all in the data file but for the last transaction.
-fn make(directory: &Path) -> Contents {
+fn make(directory: &Path) -> PlainTrees {
     let database = Database::open_with(real(), directory, options()).expect("a new directory");
     let put = |round: u8| {
         let done = database.write(|txn| {
@@ -101,13 +101,13 @@ pub(super) fn break_page(directory: &Path, number: PageNumber) {
     fs::write(&path, bytes).expect("writable");
 }
 
-struct Place {
+struct PlainTreePage {
     _temp: tempfile::TempDir,
     from: std::path::PathBuf,
     to: std::path::PathBuf,
 }
 
-fn place() -> (Place, Contents) {
+fn place() -> (PlainTreePage, PlainTrees) {
     let temp = tempfile::tempdir().expect("a temporary directory");
     let (from, to) = (temp.path().join("from"), temp.path().join("to"));
     let all = make(&from);
@@ -115,7 +115,7 @@ fn place() -> (Place, Contents) {
     let database = Database::open_with(real(), &from, options()).expect("opens");
     database.engine().checkpoint().expect("works");
     drop(database);
-    (Place { _temp: temp, from, to }, all)
+    (PlainTreePage { _temp: temp, from, to }, all)
 }
 
 fn bytes_of(directory: &Path) -> Vec<Vec<u8>> {
@@ -125,7 +125,7 @@ fn bytes_of(directory: &Path) -> Vec<Vec<u8>> {
 }
 
 /// Salvages; the source stays as it was and the result is sound.
-fn run(place: &Place) -> (SalvageReport, Contents) {
+fn run(place: &PlainTreePage) -> (SalvageReport, PlainTrees) {
     let before = bytes_of(&place.from);
     let report = salvage(&real(), &place.from, &place.to, &mut |_| {}).expect("something can be read");
     assert!(bytes_of(&place.from) == before, "the damaged directory is only read");
@@ -140,7 +140,7 @@ fn run(place: &Place) -> (SalvageReport, Contents) {
 #[test]
 fn a_sound_directory_is_copied_whole() {
     let temp = tempfile::tempdir().expect("a temporary directory");
-    let place = Place { from: temp.path().join("from"), to: temp.path().join("to"), _temp: temp };
+    let place = PlainTreePage { from: temp.path().join("from"), to: temp.path().join("to"), _temp: temp };
     let all = make(&place.from);
     fs::create_dir(&place.to).expect("an empty directory may be there");
     let (report, found) = run(&place);
@@ -178,7 +178,7 @@ fn below_a_lost_branch_everything_is_found() {
     let (report, found) = run(&place);
     assert_eq!(report.lost.iter().filter(|lost| lost.tree.is_some()).count(), 2, "{:?}", report.lost);
     // Both roots are lost, with any key between: whose each leaf was cannot be told.
-    let (mut named, mut unnamed) = (Contents::new(), Contents::new());
+    let (mut named, mut unnamed) = (PlainTrees::new(), PlainTrees::new());
     for (name, tree) in found {
         if name.starts_with("lost-page-") { &mut unnamed } else { &mut named }.insert(name, tree);
     }
@@ -228,7 +228,7 @@ fn without_a_superblock_the_trees_lose_their_names() {
 #[test]
 fn lost_frames_cost_what_they_and_later_ones_did() {
     let temp = tempfile::tempdir().expect("a temporary directory");
-    let place = Place { from: temp.path().join("from"), to: temp.path().join("to"), _temp: temp };
+    let place = PlainTreePage { from: temp.path().join("from"), to: temp.path().join("to"), _temp: temp };
     let mut all = make(&place.from);
     let journal = place.from.join("g1/journal/00000000000000000001.seg");
     let frames = crate::journal::inspect(real(), &place.from.join("g1/journal")).expect("there");

@@ -1,45 +1,64 @@
-//! The state of a directory at an entry of its log, built in memory: the data file, and the frames over it.
+//! Builds the state of a closed directory in memory, by replaying frames over the data file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{Digest, LogIndex, PageNumber};
+use calamus_disk::ids::{Digest, Generation, LogIndex, PageNumber};
 use calamus_disk::{Disk, OpenMode};
 
-use crate::engine::recovery::Damage;
+use super::verify::page_damage;
+use crate::engine::recovery::DirectoryDamage;
 use crate::engine::recovery::in_place::{PutError, put_in_place};
-use crate::engine::recovery::replay::{advance, timeline_of};
-use crate::engine::{OpenError, Paths, read_meta, take_read_lock};
+use crate::engine::recovery::replay::{advance, timeline_of, verify_replayed};
+use crate::engine::{Engine, OpenError, Paths, read_meta, take_read_lock};
+use crate::store::meta::NodeMeta;
 use crate::store::versions::Image;
-use crate::store::{AppliedState, DataFile, offset_of};
+use crate::store::{AppliedState, DataFile};
 use crate::tree::btree::{PageRef, PageSource, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
-use crate::tree::page::{Page, checksum};
+use crate::tree::page::{PAGE_BYTES, Page};
 
-/// The largest data file that is looked at, in bytes of address space.
-const MAP_BYTES: u64 = 1 << 40;
+/// The address space for mapping the data file, in bytes.
+pub(super) const MAP_BYTES: u64 = 1 << 40;
+
+/// Locks a directory for reading. Fails if it holds no database.
+pub(super) fn lock_existing(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
+    if !Engine::exists(disk, directory)? {
+        return Err(OpenError::Missing(directory.to_path_buf()));
+    }
+    take_read_lock(disk, directory)
+}
+
+/// The generation that `node.meta` names or, if that file is lost, the newest one.
+pub(super) fn find_generation(
+    disk: &dyn Disk,
+    directory: &Path,
+    meta: Option<&NodeMeta>,
+) -> Result<Option<Generation>, StorageError> {
+    meta.map_or_else(|| Paths::highest_generation(disk, directory), |meta| Ok(Some(meta.generation)))
+}
 
 /// The state of a directory at an entry of its log.
 pub struct OfflineState {
     pub(super) data: DataFile,
     images: BTreeMap<PageNumber, Image>,
-    /// Page 0 of it, or what is wrong with it.
+    /// Page 0, or a description of its damage.
     pub(super) superblock: Result<Superblock, String>,
     pub(super) applied: AppliedState,
     file: PathBuf,
     _lock: Arc<dyn Send + Sync>,
 }
 
-/// Why replay ended before where it should have.
+/// Why replay ended early.
 #[derive(Debug)]
-pub(super) enum Stop {
-    /// The journal could not be read on.
+pub(super) enum ReplayStop {
+    /// The journal is unreadable from here on.
     Journal(StorageError),
-    /// A frame that does not follow the state.
+    /// A frame does not follow the state.
     OtherHistory,
-    /// A record that is none.
+    /// A record is invalid.
     Record(LogIndex, String),
 }
 
@@ -47,7 +66,7 @@ impl OfflineState {
     /// Builds the state at the checkpoint's target, or at the entry `upto` if that is later and the journal has it.
     ///
     /// # Errors
-    /// [`OpenError::Locked`] while a node runs on it; damage, named.
+    /// [`OpenError::Locked`] if a node has the directory open. Other errors describe damage.
     pub fn open(disk: &Arc<dyn Disk>, directory: &Path, upto: Option<LogIndex>) -> Result<Self, OpenError> {
         let lock = take_read_lock(&**disk, directory)?;
         let meta = read_meta(&**disk, directory)?;
@@ -57,27 +76,27 @@ impl OfflineState {
         let (state, stop) = Self::build(disk, &home, meta.checkpoint, until, lock)?;
         let damaged = |damage| OpenError::Damaged { directory: directory.to_path_buf(), damage };
         match stop {
-            None if state.applied.log_id < target => Err(damaged(Damage::JournalEndsEarly)),
+            None if state.applied.log_id < target => Err(damaged(DirectoryDamage::JournalEndsEarly)),
             None => match &state.superblock {
                 Ok(_) => Ok(state),
                 Err(what) => Err(StorageError::corrupted(&state.file, 0, what).into()),
             },
-            Some(Stop::Journal(error)) => Err(error.into()),
-            Some(Stop::OtherHistory) => Err(damaged(Damage::OtherHistory)),
-            Some(Stop::Record(index, what)) => {
+            Some(ReplayStop::Journal(error)) => Err(error.into()),
+            Some(ReplayStop::OtherHistory) => Err(damaged(DirectoryDamage::OtherHistory)),
+            Some(ReplayStop::Record(index, what)) => {
                 Err(StorageError::corrupted(&state.file, 0, format!("frame {index}: {what}")).into())
             }
         }
     }
 
-    /// Builds the state as far as it goes: from `from` on, over the data file in `home`, up to the entry `until`.
+    /// Replays over the data file in `home`, from the state `from` up to the entry `until`, or as far as possible.
     pub(super) fn build(
         disk: &Arc<dyn Disk>,
         home: &Path,
         from: AppliedState,
         until: Option<LogIndex>,
         lock: Arc<dyn Send + Sync>,
-    ) -> Result<(Self, Option<Stop>), StorageError> {
+    ) -> Result<(Self, Option<ReplayStop>), StorageError> {
         let file = Paths::data(home);
         let data = DataFile::open(&**disk, &file, OpenMode::Read, MAP_BYTES)?;
         let superblock = Err("it was not read yet".into());
@@ -85,10 +104,7 @@ impl OfflineState {
         let stop = state.replay(disk, home, until)?;
         state.superblock = match state.page(PageNumber(0)) {
             Ok(page) => Superblock::decode(&page).map_err(str::to_owned),
-            Err(ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. })) => {
-                Err(what)
-            }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(page_damage(error).unwrap_or_else(|error| error.to_string())),
         };
         Ok((state, stop))
     }
@@ -98,20 +114,20 @@ impl OfflineState {
         disk: &Arc<dyn Disk>,
         home: &Path,
         until: Option<LogIndex>,
-    ) -> Result<Option<Stop>, StorageError> {
+    ) -> Result<Option<ReplayStop>, StorageError> {
         if until <= self.applied.log_id.map(|log_id| log_id.index) {
             return Ok(None);
         }
-        // Of a page 0 that cannot be read, the first record that changes the state has a whole image, or nothing has.
+        // An unreadable page 0 matters only if there is a frame to replay.
         let timeline = timeline_of(&self.data).ok();
         let frames = match crate::journal::frames(disk.clone(), &Paths::journal(home)) {
             Ok(frames) => frames,
-            Err(error) => return Ok(Some(Stop::Journal(error))),
+            Err(error) => return Ok(Some(ReplayStop::Journal(error))),
         };
         for found in frames {
             let frame = match found {
                 Ok((frame, _)) => frame,
-                Err(error) => return Ok(Some(Stop::Journal(error))),
+                Err(error) => return Ok(Some(ReplayStop::Journal(error))),
             };
             let index = frame.log_id().index;
             if Some(index) > until {
@@ -121,10 +137,10 @@ impl OfflineState {
                 continue;
             }
             if !frame.follows(self.applied.chain) {
-                return Ok(Some(Stop::OtherHistory));
+                return Ok(Some(ReplayStop::OtherHistory));
             }
             let Some(timeline) = timeline else {
-                return Ok(Some(Stop::Record(index, "page 0 does not say to which timeline it belongs".into())));
+                return Ok(Some(ReplayStop::Record(index, "page 0 is damaged, so the timeline is unknown".into())));
             };
             match advance(&mut self.applied, timeline, &frame) {
                 Ok(Some(record)) => {
@@ -132,17 +148,18 @@ impl OfflineState {
                     match put_in_place(&self.data, &mut self.images, &record, frame.payload().bytes()) {
                         Ok(()) => {}
                         Err(PutError::Storage(error)) => return Err(error),
-                        Err(PutError::Record(error)) => return Ok(Some(Stop::Record(index, error.to_string()))),
+                        Err(PutError::Record(error)) => return Ok(Some(ReplayStop::Record(index, error.to_string()))),
                     }
                 }
                 Ok(None) => {}
-                Err(error) => return Ok(Some(Stop::Record(index, error.to_string()))),
+                Err(error) => return Ok(Some(ReplayStop::Record(index, error.to_string()))),
             }
         }
         Ok(None)
     }
 
-    /// Gives replay wrong bytes for a page that the disk cannot read: that page fails its checksum, and the others are kept.
+    /// Substitutes garbage for a page that the disk cannot read. Replay then continues, and only that page fails its
+    /// checksum.
     fn replace_unreadable(&mut self, number: PageNumber) {
         if !self.images.contains_key(&number)
             && self.data.read_unverified(number).is_err_and(|error| error.is_unreadable())
@@ -153,7 +170,13 @@ impl OfflineState {
         }
     }
 
-    /// Where in the log this state is.
+    /// The page count from the superblock or, if that is damaged, from the file's length.
+    pub(super) fn page_count(&self) -> Result<u32, StorageError> {
+        let in_file = |bytes: u64| u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).unwrap_or(u32::MAX);
+        self.superblock.as_ref().map(|superblock| superblock.page_count).or_else(|_| self.data.bytes().map(in_file))
+    }
+
+    /// The log position of this state.
     #[must_use]
     pub fn applied(&self) -> &AppliedState {
         &self.applied
@@ -163,7 +186,7 @@ impl OfflineState {
         self.superblock.as_ref().map_err(|what| StorageError::corrupted(&self.file, 0, what).into())
     }
 
-    /// The pages of the state as one number: read, verified and summed up anew.
+    /// Reads and verifies every page, and computes their digest.
     pub fn compute_digest(&self) -> Result<Digest, ReadError> {
         let mut digest = Digest::default();
         for number in (0..self.known_superblock()?.page_count).map(PageNumber) {
@@ -179,14 +202,10 @@ impl OfflineState {
 }
 
 impl PageSource for OfflineState {
-    /// A page that the disk refuses to read is one that is damaged: others can be read all the same.
+    /// A page that the disk cannot read counts as damaged. The other pages stay readable.
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         match self.images.get(&number) {
-            Some(Image::Page(page)) if checksum::verify(number, page) => Ok(PageRef::Mapped(page)),
-            Some(Image::Page(_)) => {
-                let what = format!("page {number} does not match its checksum after replay");
-                Err(StorageError::corrupted(&self.file, offset_of(number), what).into())
-            }
+            Some(Image::Page(page)) => Ok(verify_replayed(&self.data, number, page).map(|()| PageRef::Mapped(page))?),
             Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
             None => Ok(self.data.read(number)?),
         }

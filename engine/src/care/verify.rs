@@ -1,17 +1,16 @@
-//! The whole-file check: proves that a state is sound, page by page. Finds all problems, not just the first.
+//! The whole-file check verifies every page of a state and reports all problems, not just the first.
 //!
-//! A sound state:
-//! - page 0 is a superblock; every bitmap is at its place and says nothing of pages beyond the end;
-//! - every page is either allocated, and then reached exactly once (from a tree, or as superblock or bitmap), with a
-//!   checksum that fits it; or free, and then all zeros;
-//! - every tree named in the tree of trees satisfies what [`crate::tree::btree`] says, with the counts that its state gives;
+//! In a valid state:
+//! - page 0 is a superblock, every bitmap is at its fixed position, and no bitmap marks pages beyond the end;
+//! - every allocated page has a valid checksum and is reached exactly once: from a tree, as the superblock or as a
+//!   bitmap;
+//! - every free page is zero;
+//! - every tree satisfies the invariants of [`crate::tree::btree`] and matches its stored counts;
 //! - no entry is newer than the superblock.
 //!
-//! The digest is computed anew; with what to compare it is the caller's business. Memory: two bits a page.
+//! The check recomputes the digest, and the caller compares it. It needs two bits of memory per page.
 //!
-//! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).
-
-use std::collections::VecDeque;
+//! Items that the crate root does not export are for tools and tests, and are not [stable](crate#what-is-stable).
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
@@ -24,74 +23,74 @@ use crate::tree::page::superblock::Superblock;
 /// Problems beyond this many are only counted.
 pub const MAX_LISTED_PROBLEMS: usize = 1000;
 /// How often progress is reported, in pages.
-const PROGRESS_PAGES: u32 = 1024;
+pub(super) const PROGRESS_PAGES: u32 = 1024;
 
-/// How far a check is.
+/// The progress of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Progress {
-    /// So many frames of the journal were read.
+    /// The number of journal frames read so far.
     Frames(u64),
-    /// A tree is about to be walked; so many were walked before.
+    /// The number of trees checked so far. Reported before each tree.
     Trees(u64),
-    /// So many of the file's pages were looked at by themselves.
+    /// The scan over all pages of the file.
     Pages {
-        /// How many were.
+        /// Pages scanned so far.
         done: u32,
-        /// How many there are.
+        /// Pages in the file.
         total: u32,
     },
 }
 
-/// What a problem is about.
+/// The kind of a [`Problem`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// What stands in a page: nothing of it can be relied on, or not all.
+    /// The content of the page is partly or wholly invalid.
     Content,
-    /// A free page that is not zeros.
+    /// A free page is not zero.
     NotZero,
-    /// An allocated page that is reached from nowhere.
+    /// An allocated page is unreachable.
     Unreached,
 }
 
-/// Something wrong.
+/// A problem with one page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Problem {
-    /// What it is about.
+    /// The kind of problem.
     pub kind: ProblemKind,
     /// The page.
     pub page: PageNumber,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub what: String,
 }
 
-/// What a check found.
+/// The result of the whole-file check.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct CheckReport {
     /// The superblock, if it can be read. Without it, the trees were not walked.
     #[doc(hidden)]
     pub superblock: Option<Superblock>,
-    /// How many trees are named in the tree of trees.
+    /// The number of trees in the tree of trees.
     pub trees: u64,
-    /// How many entries those have, as found.
+    /// The number of entries found in those trees.
     pub entries: u64,
-    /// How many pages are allocated, as the bitmaps say.
+    /// The number of allocated pages, according to the bitmaps.
     pub allocated_pages: u32,
-    /// How many pages are free.
+    /// The number of free pages.
     pub free_pages: u32,
-    /// The digest of the state, from the checksums that the pages carry.
+    /// The digest, computed from the checksums stored in the pages.
     pub digest: Digest,
-    /// What is wrong, at most [`MAX_LISTED_PROBLEMS`] of it.
+    /// The first [`MAX_LISTED_PROBLEMS`] problems.
     pub problems: Vec<Problem>,
-    /// How many more problems there were.
+    /// The number of further problems.
     pub unlisted_problems: u64,
 }
 
 impl CheckReport {
-    /// Whether nothing is wrong.
+    /// Whether the check found no problem.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.problems.is_empty() && self.unlisted_problems == 0
@@ -110,60 +109,59 @@ impl CheckReport {
     }
 }
 
-/// Two bits for each page of the file.
-struct PageSet {
-    allocated: Vec<u64>,
-    reached: Vec<u64>,
-    /// For each group, whether its bitmap could be read: else nobody knows which of its pages are allocated.
-    known: Vec<bool>,
-}
+/// A set of page numbers, with one bit for each page of the file.
+pub(super) struct PageBits(Vec<u64>);
 
-impl PageSet {
-    fn new(page_count: u32) -> Self {
-        let words = vec![0; page_count.div_ceil(64) as usize];
-        let known = vec![false; page_count.div_ceil(PAGES_PER_GROUP) as usize];
-        Self { allocated: words.clone(), reached: words, known }
+impl PageBits {
+    pub fn new(page_count: u32) -> Self {
+        Self(vec![0; page_count.div_ceil(64) as usize])
     }
 
-    fn knows(&self, page: u32) -> bool {
-        self.known[(page / PAGES_PER_GROUP) as usize]
+    pub fn contains(&self, page: PageNumber) -> bool {
+        self.0[page.0 as usize / 64] & (1 << (page.0 % 64)) != 0
     }
 
-    fn has(set: &[u64], page: u32) -> bool {
-        set[page as usize / 64] & (1 << (page % 64)) != 0
-    }
-
-    /// Returns whether it was in before.
-    fn add(set: &mut [u64], page: u32) -> bool {
-        let before = Self::has(set, page);
-        set[page as usize / 64] |= 1 << (page % 64);
-        before
+    pub fn insert(&mut self, page: PageNumber) {
+        self.0[page.0 as usize / 64] |= 1 << (page.0 % 64);
     }
 }
 
-struct Visitor<'v> {
-    report: &'v mut CheckReport,
-    pages: &'v mut PageSet,
+/// Describes the damage that made a page read fail. Passes any other error on.
+pub(super) fn page_damage(error: ReadError) -> Result<String, ReadError> {
+    match error {
+        ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. }) => Ok(what),
+        error => Err(error),
+    }
+}
+
+struct FileCheck<'s, S: ?Sized> {
+    source: &'s S,
+    report: CheckReport,
     page_count: u32,
     newest: TxnId,
-    /// The trees named so far and not walked yet; `None` while such a tree is walked.
-    named: Option<VecDeque<(String, TreeState)>>,
+    allocated: PageBits,
+    reached: PageBits,
+    /// For each group of pages, whether its bitmap is readable.
+    has_bitmap: Vec<bool>,
+    /// Collects the trees while the tree of trees is walked; `None` afterwards.
+    named: Option<Vec<(String, TreeState)>>,
 }
 
-impl TreeVisitor for Visitor<'_> {
+impl<S: PageSource + ?Sized> TreeVisitor for FileCheck<'_, S> {
     fn reach(&mut self, first: PageNumber, count: u32) -> bool {
         if u64::from(first.0) + u64::from(count) > u64::from(self.page_count) {
             self.report.problem(first, format!("{count} pages that are not all in the file belong to a tree"));
             return false;
         }
         let mut sound = true;
-        for page in first.0..first.0 + count {
-            if PageSet::add(&mut self.pages.reached, page) {
-                self.report.problem(PageNumber(page), "reached from more than one place");
+        for page in (first.0..first.0 + count).map(PageNumber) {
+            if self.reached.contains(page) {
+                self.report.problem(page, "reached from more than one place");
                 sound = false;
             }
-            if self.pages.knows(page) && !PageSet::has(&self.pages.allocated, page) {
-                self.report.problem(PageNumber(page), "belongs to a tree, but is not allocated");
+            self.reached.insert(page);
+            if self.is_allocated(page) == Some(false) {
+                self.report.problem(page, "belongs to a tree, but is not allocated");
             }
         }
         sound
@@ -179,7 +177,7 @@ impl TreeVisitor for Visitor<'_> {
         };
         let name = String::from_utf8_lossy(key).into_owned();
         match value.and_then(TreeState::decode) {
-            Some(state) => named.push_back((name, state)),
+            Some(state) => named.push((name, state)),
             None => self.report.problem(page, format!("the state of tree {name:?} cannot be read")),
         }
     }
@@ -195,7 +193,7 @@ impl TreeVisitor for Visitor<'_> {
     }
 }
 
-/// Checks the whole state that `source` shows. Damage is reported; an error means that the check could not go on.
+/// Checks the whole state of `source`. Damage goes into the report; an error means that the check could not continue.
 pub fn check_pages<S: PageSource + ?Sized>(
     source: &S,
     progress: &mut dyn FnMut(Progress),
@@ -209,151 +207,121 @@ pub fn check_pages<S: PageSource + ?Sized>(
             return Ok(report);
         }
     };
-    report.superblock = Some(superblock);
-    let mut pages = PageSet::new(superblock.page_count);
-    check_bitmaps(source, superblock.page_count, &mut pages, &mut report)?;
-    check_trees(source, &superblock, &mut pages, &mut report, progress)?;
-    check_each(source, superblock.page_count, &pages, true, &mut report, progress)?;
-    Ok(report)
+    let mut check = FileCheck::new(source, superblock.page_count);
+    check.bitmaps()?;
+    check.trees(superblock, progress)?;
+    check.each_page(progress)
 }
 
-/// Checks pages each by itself, and the bitmaps, where there is no superblock that says how many there are and where the
-/// trees begin. That it is missing is not reported.
+/// Checks the bitmaps and each page's checksum when the superblock is lost, so that the trees cannot be found. Does not
+/// report the lost superblock.
 pub fn check_pages_alone<S: PageSource + ?Sized>(
     source: &S,
     page_count: u32,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<CheckReport, ReadError> {
-    let mut report = CheckReport::default();
     if page_count == 0 {
-        return Ok(report);
+        return Ok(CheckReport::default());
     }
-    let mut pages = PageSet::new(page_count);
-    check_bitmaps(source, page_count, &mut pages, &mut report)?;
-    check_each(source, page_count, &pages, false, &mut report, progress)?;
-    Ok(report)
+    let mut check = FileCheck::new(source, page_count);
+    check.bitmaps()?;
+    check.each_page(progress)
 }
 
-/// Reads a page; one that is damaged is reported, and gives `None`.
+/// Reads a page. Reports a damaged page and returns `None` for it.
 fn read<'s, S: PageSource + ?Sized>(
     source: &'s S,
     number: PageNumber,
     report: &mut CheckReport,
 ) -> Result<Option<PageRef<'s>>, ReadError> {
-    match source.page(number) {
-        Ok(page) => Ok(Some(page)),
-        Err(ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. })) => {
-            report.problem(number, what);
-            Ok(None)
-        }
-        Err(error) => Err(error),
-    }
+    source.page(number).map(Some).or_else(|error| {
+        report.problem(number, page_damage(error)?);
+        Ok(None)
+    })
 }
 
-/// As [`read`], for a page that others may have read before: damage that they told of is not told again.
-fn read_once<'s, S: PageSource + ?Sized>(
-    source: &'s S,
-    number: PageNumber,
-    pages: &PageSet,
-    report: &mut CheckReport,
-) -> Result<Option<PageRef<'s>>, ReadError> {
-    match source.page(number) {
-        Ok(page) => Ok(Some(page)),
-        Err(ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. })) => {
-            let told =
-                PageSet::has(&pages.reached, number.0) && report.problems.iter().any(|problem| problem.page == number);
-            if !told {
-                report.problem(number, what);
+impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
+    fn new(source: &'s S, page_count: u32) -> Self {
+        let (allocated, reached) = (PageBits::new(page_count), PageBits::new(page_count));
+        let (report, named) = (CheckReport::default(), Some(Vec::new()));
+        Self { source, report, page_count, newest: TxnId(0), allocated, reached, has_bitmap: Vec::new(), named }
+    }
+
+    /// `None` if the page's bitmap is unreadable.
+    fn is_allocated(&self, page: PageNumber) -> Option<bool> {
+        self.has_bitmap[(page.0 / PAGES_PER_GROUP) as usize].then(|| self.allocated.contains(page))
+    }
+
+    fn bitmaps(&mut self) -> Result<(), ReadError> {
+        self.reached.insert(PageNumber(0));
+        for group_start in (0..self.page_count).step_by(PAGES_PER_GROUP as usize) {
+            let number = bitmap_page_of(PageNumber(group_start));
+            self.reached.insert(number);
+            let bitmap = read(self.source, number, &mut self.report)?;
+            self.has_bitmap.push(bitmap.is_some());
+            let Some(bitmap) = bitmap else { continue };
+            if let Some(what) = check_bitmap(&bitmap, number, self.page_count) {
+                self.report.problem(number, what);
             }
-            Ok(None)
+            let group_end = group_start.saturating_add(PAGES_PER_GROUP).min(self.page_count);
+            for page in (group_start..group_end).map(PageNumber).filter(|page| is_set(&bitmap, *page)) {
+                self.allocated.insert(page);
+                self.report.allocated_pages += 1;
+            }
         }
-        Err(error) => Err(error),
+        self.report.free_pages = self.page_count - self.report.allocated_pages;
+        Ok(())
     }
-}
 
-fn check_bitmaps<S: PageSource + ?Sized>(
-    source: &S,
-    page_count: u32,
-    pages: &mut PageSet,
-    report: &mut CheckReport,
-) -> Result<(), ReadError> {
-    PageSet::add(&mut pages.reached, 0);
-    for group_start in (0..page_count).step_by(PAGES_PER_GROUP as usize) {
-        let number = bitmap_page_of(PageNumber(group_start));
-        PageSet::add(&mut pages.reached, number.0);
-        let Some(bitmap) = read(source, number, report)? else { continue };
-        pages.known[(group_start / PAGES_PER_GROUP) as usize] = true;
-        if let Some(what) = check_bitmap(&bitmap, number, page_count) {
-            report.problem(number, what);
+    fn trees(&mut self, superblock: Superblock, progress: &mut dyn FnMut(Progress)) -> Result<(), ReadError> {
+        (self.report.superblock, self.newest) = (Some(superblock), superblock.txn_id);
+        check_tree(self.source, &superblock.trees, self)?;
+        for (name, state) in self.named.take().unwrap_or_default() {
+            progress(Progress::Trees(self.report.trees));
+            self.report.trees += 1;
+            let before = self.report.problems.len();
+            check_tree(self.source, &state, self)?;
+            for problem in &mut self.report.problems[before..] {
+                problem.what = format!("tree {name:?}: {}", problem.what);
+            }
         }
-        let group_end = group_start.saturating_add(PAGES_PER_GROUP).min(page_count);
-        for page in (group_start..group_end).filter(|page| is_set(&bitmap, PageNumber(*page))) {
-            PageSet::add(&mut pages.allocated, page);
-            report.allocated_pages += 1;
-        }
+        Ok(())
     }
-    report.free_pages = page_count - report.allocated_pages;
-    Ok(())
-}
 
-fn check_trees<S: PageSource + ?Sized>(
-    source: &S,
-    superblock: &Superblock,
-    pages: &mut PageSet,
-    report: &mut CheckReport,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<(), ReadError> {
-    let (page_count, newest) = (superblock.page_count, superblock.txn_id);
-    let mut visitor = Visitor { report, pages, page_count, newest, named: Some(VecDeque::new()) };
-    check_tree(source, &superblock.trees, &mut visitor)?;
-    let named = visitor.named.take().unwrap_or_default();
-    for (name, state) in named {
-        progress(Progress::Trees(visitor.report.trees));
-        visitor.report.trees += 1;
-        let before = visitor.report.problems.len();
-        check_tree(source, &state, &mut visitor)?;
-        for problem in &mut visitor.report.problems[before..] {
-            problem.what = format!("tree {name:?}: {}", problem.what);
-        }
-    }
-    Ok(())
-}
-
-/// Looks at every page by itself; with `trees`, also whether it was reached from one. What could not be read at all was
-/// reported where it was met first, if that was in a tree or as a bitmap.
-fn check_each<S: PageSource + ?Sized>(
-    source: &S,
-    page_count: u32,
-    pages: &PageSet,
-    trees: bool,
-    report: &mut CheckReport,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<(), ReadError> {
-    for number in 0..page_count {
-        if number.is_multiple_of(PROGRESS_PAGES) {
-            progress(Progress::Pages { done: number, total: page_count });
-        }
-        let (allocated, known) = (PageSet::has(&pages.allocated, number), pages.knows(number));
-        let number = PageNumber(number);
-        let Some(page) = read_once(source, number, pages, report)? else { continue };
-        if !known {
-            report.digest = report.digest.replace(number, 0, page.checksum());
-            continue;
-        }
-        if !allocated {
-            if !page.is_zero() {
+    /// Checks every page on its own and, if the trees were walked, that it was reached.
+    fn each_page(mut self, progress: &mut dyn FnMut(Progress)) -> Result<CheckReport, ReadError> {
+        for number in (0..self.page_count).map(PageNumber) {
+            if number.0.is_multiple_of(PROGRESS_PAGES) {
+                progress(Progress::Pages { done: number.0, total: self.page_count });
+            }
+            let (allocated, reached) = (self.is_allocated(number), self.reached.contains(number));
+            let report = &mut self.report;
+            let page = match self.source.page(number) {
+                Ok(page) => page,
+                Err(error) => {
+                    let what = page_damage(error)?;
+                    // An earlier step may have reported this page already.
+                    if !reached || report.problems.iter().all(|problem| problem.page != number) {
+                        report.problem(number, what);
+                    }
+                    continue;
+                }
+            };
+            if allocated != Some(false) {
+                report.digest = report.digest.replace(number, 0, page.checksum());
+            } else if !page.is_zero() {
                 report.problem_of(ProblemKind::NotZero, number, "free, but not zero");
             }
-            continue;
+            if allocated == Some(true) {
+                if page.checksum() == 0 || !checksum::verify(number, &page) {
+                    report.problem(number, "the checksum does not fit the content");
+                }
+                if report.superblock.is_some() && !reached && !is_bitmap_page(number) {
+                    report.problem_of(ProblemKind::Unreached, number, "allocated, but reached from nowhere");
+                }
+            }
         }
-        if page.checksum() == 0 || !checksum::verify(number, &page) {
-            report.problem(number, "the checksum does not fit the content");
-        }
-        if trees && !PageSet::has(&pages.reached, number.0) && !is_bitmap_page(number) {
-            report.problem_of(ProblemKind::Unreached, number, "allocated, but reached from nowhere");
-        }
-        report.digest = report.digest.replace(number, 0, page.checksum());
+        progress(Progress::Pages { done: self.page_count, total: self.page_count });
+        Ok(self.report)
     }
-    progress(Progress::Pages { done: page_count, total: page_count });
-    Ok(())
 }

@@ -1,42 +1,38 @@
-//! Pages that no walk has reached: what hung below a page that is lost.
+//! Salvages orphans: pages that no tree walk reached, because a page above them is lost.
 //!
-//! Of the leaves and branches that no tree has, those that no other of them refers to are the *tops*: each hung directly
-//! below something lost. A top goes back into the one hole in which it fits: by its height, its first key, and by what its
-//! leaves hold. What its leaves hold also says of which kind its own tree is, if there is no such hole, or more than one.
+//! A *top* is an orphaned leaf or branch that no other orphan refers to. If its height, its first key and the content
+//! of its leaves fit exactly one hole, its entries are copied to that hole's tree. Otherwise it becomes a new tree, of
+//! the kind that its leaves suggest.
 //!
-//! The tops of trees of values come last: a multi-value tree that was put back may have holes in which they fit. What is
-//! still not reached then, since what referred to it turned out to be wrong, is a top itself, until nothing is left.
+//! Tops of trees of values come last, because copying a multi-value tree may reveal the holes that they fit. An orphan
+//! whose parent turns out to be invalid becomes a top in the next round, until none is left.
 
 use std::collections::HashSet;
 
 use calamus_disk::ids::PageNumber;
 
-use crate::care::verify::Progress;
+use crate::care::verify::{PROGRESS_PAGES, Progress, page_damage};
 use crate::tree::btree::node::Node;
 use crate::tree::btree::{MAX_HEIGHT, PageSource, TreeKind};
 use crate::tree::page::PageKind;
 
 use super::copy::Copier;
-use super::place::{Form, Hole, Looks, Part, Top, roots_of_values};
-use super::walk::{Walk, read, reason};
+use super::place::{CellCounts, Hole, LeafKind, Owner, Top, roots_of_values};
+use super::walk::{SalvageWalk, read};
 use super::{Lost, SalvageError, SalvageReport};
 
-/// Progress is told each time that so many pages were looked at.
-const PROGRESS_PAGES: u32 = 1024;
-
-/// The pages that nothing has reached.
 #[derive(Default)]
 struct Orphans {
-    /// Leaves and branches, with what they refer to.
+    /// Leaves and branches, with their children.
     nodes: Vec<(PageNumber, Vec<PageNumber>)>,
-    of_values: Vec<PageNumber>,
-    /// With what is wrong with them.
+    value_pages: Vec<PageNumber>,
+    /// Damaged pages, with a description of the damage.
     unreadable: Vec<(PageNumber, String)>,
 }
 
-/// Copies what hangs below lost pages.
+/// Copies the subtrees below lost pages.
 pub(super) fn copy<S: PageSource + ?Sized>(
-    walk: &mut Walk<'_, S>,
+    walk: &mut SalvageWalk<'_, S>,
     copy: &mut Copier,
     report: &mut SalvageReport,
     progress: &mut dyn FnMut(Progress),
@@ -46,12 +42,12 @@ pub(super) fn copy<S: PageSource + ?Sized>(
         let tops = take_tops(&mut orphans.nodes);
         let mut known = Vec::new();
         for number in tops {
-            match look(walk.source, number) {
+            match describe_top(walk.source, number) {
                 Some(top) => known.push(top),
-                None => report.lose(None, Some(number), "a page of a tree, without a key by which to tell of which"),
+                None => report.lose(None, Some(number), "a tree page has no readable key, so its tree is unknown"),
             }
         }
-        known.sort_by_key(|top| top.looks == Some(Looks::Bare));
+        known.sort_by_key(|top| top.leaf_kind == Some(LeafKind::Bare));
         for top in &known {
             if !walk.has_reached(top.number) {
                 put_back(walk, top, copy, report)?;
@@ -59,19 +55,19 @@ pub(super) fn copy<S: PageSource + ?Sized>(
         }
         orphans.nodes.retain(|(number, _)| !walk.has_reached(*number));
     }
-    // Page 0 and what turned out to be a tree's are told of already.
+    // Page 0 and the pages that a tree reached are already reported.
     let may_be_below = walk.holes.iter().any(Hole::referred_to_pages);
     for (number, what) in orphans.unreadable {
         if may_be_below && number.0 > 0 && !walk.has_reached(number) {
             report.lose(None, Some(number), format!("{what}; it may belong to a tree, or to a long value"));
         }
     }
-    // Reading them has reached the values that they refer to.
-    report.ownerless_value_pages = orphans.of_values.iter().filter(|page| !walk.has_reached(**page)).count() as u64;
+    // Copying the orphans has marked their long values as reached.
+    report.ownerless_value_pages = orphans.value_pages.iter().filter(|page| !walk.has_reached(**page)).count() as u64;
     Ok(())
 }
 
-/// Takes those out to which no other refers; one of them, if they refer to each other in a circle.
+/// Removes and returns the nodes without a parent. If all nodes form cycles, takes the first one.
 fn take_tops(nodes: &mut Vec<(PageNumber, Vec<PageNumber>)>) -> Vec<PageNumber> {
     let children: HashSet<PageNumber> = nodes.iter().flat_map(|(_, children)| children).copied().collect();
     let tops: Vec<_> =
@@ -79,9 +75,9 @@ fn take_tops(nodes: &mut Vec<(PageNumber, Vec<PageNumber>)>) -> Vec<PageNumber> 
     if tops.is_empty() { vec![nodes.remove(0).0] } else { tops }
 }
 
-/// Copies a top to where it belongs, or into a tree of its own.
+/// Copies a top into its original tree, or into a new one.
 fn put_back<S: PageSource + ?Sized>(
-    walk: &mut Walk<'_, S>,
+    walk: &mut SalvageWalk<'_, S>,
     top: &Top,
     copy: &mut Copier,
     report: &mut SalvageReport,
@@ -90,12 +86,12 @@ fn put_back<S: PageSource + ?Sized>(
     let home = match home(&walk.holes, top) {
         Ok(home) => home.clone(),
         Err(candidates) => {
-            let kind = if top.looks == Some(Looks::Multi) { TreeKind::Multi } else { TreeKind::Plain };
-            let name = copy.unused_name(&format!("lost-page-{}", top.number));
-            let what = match top.looks {
-                Some(Looks::Bare) => "keys, or values of a key, which are keys there: they are",
-                Some(Looks::Multi) => "keys with many values: its tree is",
-                Some(Looks::Plain) | None => "its tree is",
+            let kind = if top.leaf_kind == Some(LeafKind::Multi) { TreeKind::Multi } else { TreeKind::Plain };
+            let name = copy.unused_name(format!("lost-page-{}", top.number));
+            let what = match top.leaf_kind {
+                Some(LeafKind::Bare) => "keys, or values of a key, which are keys there: they are",
+                Some(LeafKind::Multi) => "keys with many values: its tree is",
+                Some(LeafKind::Plain) | None => "its tree is",
             };
             let of =
                 if candidates.is_empty() { "unknown".into() } else { format!("one of: {}", candidates.join("; ")) };
@@ -103,14 +99,14 @@ fn put_back<S: PageSource + ?Sized>(
             let (from, page) = (Some(top.key.clone()), Some(top.number));
             report.lost.push(Lost { tree: None, key: None, from, to: None, page, reason });
             copy.tree(&name, kind, report)?;
-            return walk.orphan(Part { tree: Some(&name), kind, key: None }, here, copy, report);
+            return walk.orphan(Owner { tree: Some(&name), kind, key: None }, here, copy, report);
         }
     };
-    let part = Part { tree: home.tree.as_deref(), kind: home.kind, key: home.key.as_deref() };
-    walk.orphan(part, here, copy, report)
+    let owner = Owner { tree: home.tree.as_deref(), kind: home.kind, key: home.key.as_deref() };
+    walk.orphan(owner, here, copy, report)
 }
 
-/// The hole that a top belongs to, or which it may have been if that cannot be told.
+/// The one hole that fits a top, or else descriptions of all candidates.
 fn home<'h>(holes: &'h [Hole], top: &Top) -> Result<&'h Hole, Vec<String>> {
     let mut below: Vec<&Hole> = Vec::new();
     for hole in holes.iter().filter(|hole| hole.may_have_held(top)) {
@@ -132,7 +128,7 @@ fn home<'h>(holes: &'h [Hole], top: &Top) -> Result<&'h Hole, Vec<String>> {
 }
 
 fn find<S: PageSource + ?Sized>(
-    walk: &Walk<'_, S>,
+    walk: &SalvageWalk<'_, S>,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Orphans, SalvageError> {
     let mut found = Orphans::default();
@@ -147,7 +143,7 @@ fn find<S: PageSource + ?Sized>(
         let page = match walk.source.page(number) {
             Ok(page) => page,
             Err(error) => {
-                found.unreadable.push((number, reason(error)?));
+                found.unreadable.push((number, page_damage(error)?));
                 continue;
             }
         };
@@ -159,7 +155,7 @@ fn find<S: PageSource + ?Sized>(
                 let children = Node::branch(&page).map(|node| children_of(&node)).unwrap_or_default();
                 found.nodes.push((number, children));
             }
-            Some(PageKind::Overflow) => found.of_values.push(number),
+            Some(PageKind::Overflow) => found.value_pages.push(number),
             _ => {}
         }
     }
@@ -171,20 +167,20 @@ fn children_of(branch: &Node<'_>) -> Vec<PageNumber> {
     (0..branch.count()).filter_map(|slot| branch.child(slot).ok()).collect()
 }
 
-/// What can be told of a top; `None` if it has no key.
-fn look<S: PageSource + ?Sized>(source: &S, number: PageNumber) -> Option<Top> {
+/// Returns `None` if the subtree has no readable key.
+fn describe_top<S: PageSource + ?Sized>(source: &S, number: PageNumber) -> Option<Top> {
     let key = first_key(source, number)?;
-    let mut leaves = Leaves { source, seen: HashSet::new(), form: Form::default() };
+    let mut leaves = Leaves { source, seen: HashSet::new(), cells: CellCounts::default() };
     let level = leaves.below(number, MAX_HEIGHT)?;
-    Some(Top { number, level, key, looks: leaves.form.looks() })
+    Some(Top { number, level, key, leaf_kind: leaves.cells.leaf_kind() })
 }
 
-/// The least key below a page.
+/// The smallest key in a subtree.
 fn first_key<S: PageSource + ?Sized>(source: &S, top: PageNumber) -> Option<Vec<u8>> {
     let (mut number, mut separator) = (top, None);
     for _ in 0..MAX_HEIGHT {
         let Ok(Ok(page)) = read(source, number) else {
-            // Below a damaged first child: the key that separates it from the second is not far off.
+            // The first child is damaged. The separator before the second child is a close estimate.
             return separator;
         };
         if let Ok(leaf) = Node::leaf(&page) {
@@ -197,23 +193,23 @@ fn first_key<S: PageSource + ?Sized>(source: &S, top: PageNumber) -> Option<Vec<
     None
 }
 
-/// A look at all leaves of a subtree, each page once.
+/// Visits each leaf of a subtree once.
 struct Leaves<'s, S: ?Sized> {
     source: &'s S,
     seen: HashSet<PageNumber>,
-    form: Form,
+    cells: CellCounts,
 }
 
 impl<S: PageSource + ?Sized> Leaves<'_, S> {
-    /// Counts the cells of the leaves below a page. Its level, by the first leaf that can be read; a branch without one is
-    /// taken for one of leaves.
+    /// Counts the cells of the leaves below a page. Returns the page's level, derived from the first readable leaf. A
+    /// branch without a readable child gets level 1.
     fn below(&mut self, number: PageNumber, levels_left: usize) -> Option<u8> {
         if levels_left == 0 || !self.seen.insert(number) {
             return None;
         }
         let Ok(Ok(page)) = read(self.source, number) else { return None };
         if let Ok(leaf) = Node::leaf(&page) {
-            self.form.add(&leaf);
+            self.cells.add(&leaf);
             return Some(0);
         }
         let mut level = None;

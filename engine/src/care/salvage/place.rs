@@ -1,5 +1,4 @@
-//! Where a page belongs: to a tree, or to the tree of values under one of its keys; and what can be told of that by looking
-//! at a page alone.
+//! Infers from a page's content which tree, or which key's tree of values, it can belong to.
 
 use std::fmt;
 
@@ -10,24 +9,24 @@ use crate::tree::btree::multi::check_bare;
 use crate::tree::btree::multi::payload::Values;
 use crate::tree::btree::node::{Damage, Node};
 
-/// What is walked.
+/// The tree that is being walked.
 #[derive(Clone, Copy)]
-pub(super) struct Part<'k> {
+pub(super) struct Owner<'k> {
     /// `None` for the tree of trees.
     pub tree: Option<&'k str>,
     pub kind: TreeKind,
-    /// The key, if it is the tree of values under one.
+    /// For a tree of values, its key.
     pub key: Option<&'k [u8]>,
 }
 
-impl Part<'_> {
-    /// Whether a leaf can be one of this part, by its cells: else it is another's.
+impl Owner<'_> {
+    /// Fails if the leaf's cells show that it belongs to another kind of tree.
     pub fn check_leaf(&self, leaf: &Node<'_>) -> Result<(), Damage> {
-        let form = Form::of(leaf);
+        let cells = CellCounts::of(leaf);
         match (self.key, self.kind) {
-            (Some(_), _) if form.lists + form.others > 0 => Err(Damage("not a leaf of a tree of values")),
-            // Lists may be damaged, but none is empty.
-            (None, TreeKind::Multi) if form.looks() == Some(Looks::Bare) => {
+            (Some(_), _) if cells.lists + cells.others > 0 => Err(Damage("not a leaf of a tree of values")),
+            // A list may be damaged, but it is never empty.
+            (None, TreeKind::Multi) if cells.leaf_kind() == Some(LeafKind::Bare) => {
                 Err(Damage("not a leaf of a multi-value tree"))
             }
             _ => Ok(()),
@@ -35,13 +34,13 @@ impl Part<'_> {
     }
 }
 
-/// A page of a tree that is lost, or a cell of a multi-value tree.
+/// A lost page of a tree, or a lost cell of a multi-value tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Hole {
-    /// Whose it is; `None` for the tree of trees.
+    /// `None` for the tree of trees.
     pub tree: Option<String>,
     pub kind: TreeKind,
-    /// The key, if it is of the tree of values under one.
+    /// For a tree of values, its key.
     pub key: Option<Vec<u8>>,
     /// 0 for a leaf.
     pub level: u8,
@@ -50,34 +49,30 @@ pub(super) struct Hole {
 }
 
 impl Hole {
-    /// Whether a subtree may have hung below the page that is lost.
+    /// Whether the orphan may have been a child of the lost page.
     pub fn may_have_held(&self, top: &Top) -> bool {
         self.level == top.level + 1
             && self.from.as_ref().is_none_or(|from| *from <= top.key)
             && self.to.as_ref().is_none_or(|to| top.key < *to)
-            && match top.looks {
+            && match top.leaf_kind {
                 None => true,
-                Some(Looks::Plain) => self.kind == TreeKind::Plain,
-                Some(Looks::Multi) => self.kind == TreeKind::Multi && self.key.is_none(),
-                Some(Looks::Bare) => self.kind == TreeKind::Plain || self.key.is_some(),
+                Some(LeafKind::Plain) => self.kind == TreeKind::Plain,
+                Some(LeafKind::Multi) => self.kind == TreeKind::Multi && self.key.is_none(),
+                Some(LeafKind::Bare) => self.kind == TreeKind::Plain || self.key.is_some(),
             }
     }
 
-    /// Whether a whole tree may have had its root named here: that of a tree in the tree of trees, or that of a tree of
-    /// values in a multi-value tree.
+    /// Whether the lost leaf may have referred to the orphan as the root of a named tree or of a tree of values.
     pub fn may_have_named(&self, top: &Top) -> bool {
-        let may_be_values = matches!(top.looks, None | Some(Looks::Bare));
+        let may_be_values = matches!(top.leaf_kind, None | Some(LeafKind::Bare));
         self.level == 0 && self.key.is_none() && (self.tree.is_none() || self.kind == TreeKind::Multi && may_be_values)
     }
-}
-
-impl Hole {
-    /// Whether pages of trees may have hung below it.
+    /// Whether the lost page may have referred to other tree pages.
     pub fn referred_to_pages(&self) -> bool {
         self.level > 0 || self.key.is_none() && (self.tree.is_none() || self.kind == TreeKind::Multi)
     }
 
-    /// The tree of trees, as a whole.
+    /// A hole that covers the whole tree of trees.
     pub fn all_names() -> Self {
         Self { tree: None, kind: TreeKind::Plain, key: None, level: 0, from: None, to: None }
     }
@@ -94,43 +89,43 @@ impl fmt::Display for Hole {
     }
 }
 
-/// A subtree that hung directly below something that is lost.
+/// The root of a subtree whose parent is lost.
 pub(super) struct Top {
     pub number: PageNumber,
     pub level: u8,
-    /// The least key below it, or one not far above that.
+    /// The smallest key in the subtree, or a slightly larger one.
     pub key: Vec<u8>,
     /// `None` if none of its leaves can be read.
-    pub looks: Option<Looks>,
+    pub leaf_kind: Option<LeafKind>,
 }
 
-/// What leaves hold, as far as their cells show it.
+/// The kind of leaf that the cells suggest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Looks {
+pub(super) enum LeafKind {
     /// Keys with a value.
     Plain,
     /// Keys with lists, or trees, of values.
     Multi,
-    /// Keys with nothing: values in a tree of values, or entries of a plain tree whose values are all empty.
+    /// Keys without values: a tree of values, or a plain tree whose values are all empty.
     Bare,
 }
 
-/// How many cells there are of each sort.
+/// The number of cells of each kind.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Form {
+pub(super) struct CellCounts {
     lists: usize,
     bare: usize,
     others: usize,
 }
 
-impl Form {
+impl CellCounts {
     fn of(leaf: &Node<'_>) -> Self {
-        let mut form = Self::default();
-        form.add(leaf);
-        form
+        let mut cells = Self::default();
+        cells.add(leaf);
+        cells
     }
 
-    /// Counts the cells of a leaf. Those that cannot be read say nothing.
+    /// Counts the readable cells of a leaf.
     pub fn add(&mut self, leaf: &Node<'_>) {
         for cell in (0..leaf.count()).filter_map(|slot| leaf.leaf_cell(slot).ok()) {
             if check_bare(&cell).is_ok() {
@@ -143,21 +138,20 @@ impl Form {
         }
     }
 
-    /// What the leaves look like. That values of a plain tree are all lists by chance is left out of account; that one of
-    /// many lists is damaged is not.
-    pub fn looks(self) -> Option<Looks> {
+    /// Decides by majority. This tolerates a damaged list, and assumes that plain values rarely look like lists.
+    pub fn leaf_kind(self) -> Option<LeafKind> {
         match (self.lists, self.bare, self.others) {
             (0, 0, 0) => None,
-            (0, _, 0) => Some(Looks::Bare),
-            (lists, bare, others) if lists > bare + others => Some(Looks::Multi),
-            _ => Some(Looks::Plain),
+            (0, _, 0) => Some(LeafKind::Bare),
+            (lists, bare, others) if lists > bare + others => Some(LeafKind::Multi),
+            _ => Some(LeafKind::Plain),
         }
     }
 }
 
-/// The roots of the trees of values that a leaf names, if it looks like one of a multi-value tree.
+/// The roots of the trees of values that a leaf refers to, if it appears to belong to a multi-value tree.
 pub(super) fn roots_of_values(leaf: &Node<'_>) -> Vec<PageNumber> {
-    if Form::of(leaf).looks() != Some(Looks::Multi) {
+    if CellCounts::of(leaf).leaf_kind() != Some(LeafKind::Multi) {
         return Vec::new();
     }
     let cells = (0..leaf.count()).filter_map(|slot| leaf.leaf_cell(slot).ok());

@@ -1,87 +1,89 @@
-//! Walking a tree around what is damaged.
+//! Walks a tree and skips its damaged pages.
 //!
-//! A page that cannot be read, is not of the kind that the tree has there, was met before, or holds keys that it cannot
-//! hold, is a *hole*: it is noted with the bounds that the branches above set, and with what was lost there. The trees of
-//! values of a multi-value tree are walked in the same way, each when its key is met.
+//! A page is a *hole* if it is unreadable, has the wrong kind, was already visited, or has keys outside its bounds. The
+//! walk records each hole with the key range that its parents define. In a multi-value tree, it walks each key's tree
+//! of values in the same way.
 
-use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
+use crate::care::verify::{PageBits, page_damage};
 use crate::tree::btree::multi::check_bare;
 use crate::tree::btree::multi::payload::Values;
 use crate::tree::btree::node::{Damage, LeafCell, Node, Payload};
 use crate::tree::btree::overflow::{run_page, run_pages};
-use crate::tree::btree::{MAX_HEIGHT, PageRef, PageSource, ReadError, TreeKind, TreeState};
+use crate::tree::btree::{MAX_HEIGHT, PageRef, PageSource, TreeKind, TreeState};
 use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
 
 use super::copy::Copier;
-use super::place::{Hole, Part};
+use super::place::{Hole, Owner};
 use super::{Lost, SalvageError, SalvageReport};
 
-/// What a walk meets.
-pub(super) enum Found<'k> {
+pub(super) enum FoundItem<'k> {
     /// An entry of a plain tree, and its page.
     Entry(PageNumber, &'k [u8], &'k [u8]),
     /// A key of a multi-value tree, and one of its values.
     Value(&'k [u8], &'k [u8]),
 }
 
-/// Takes what is met.
-type Sink<'f> = &'f mut dyn FnMut(Found<'_>) -> Result<(), SalvageError>;
+type Sink<'f> = &'f mut dyn FnMut(FoundItem<'_>) -> Result<(), SalvageError>;
 
 /// The key bounds of a subtree.
 #[derive(Clone, Copy)]
-struct Bounds<'k> {
+struct KeyWindow<'k> {
     from: Option<&'k [u8]>,
     to: Option<&'k [u8]>,
 }
 
-const ANYWHERE: Bounds<'static> = Bounds { from: None, to: None };
+const UNBOUNDED: KeyWindow<'static> = KeyWindow { from: None, to: None };
 
-pub(super) struct Walk<'s, S: ?Sized> {
+pub(super) struct SalvageWalk<'s, S: ?Sized> {
     pub source: &'s S,
     pub page_count: u32,
-    /// A bit for each page: whether a tree has it.
-    reached: Vec<u64>,
+    /// The pages that belong to a walked tree.
+    reached: PageBits,
     pub holes: Vec<Hole>,
 }
 
-impl<'s, S: PageSource + ?Sized> Walk<'s, S> {
+impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
     pub fn new(source: &'s S, page_count: u32) -> Self {
-        Self { source, page_count, reached: vec![0; page_count.div_ceil(64) as usize], holes: Vec::new() }
+        Self { source, page_count, reached: PageBits::new(page_count), holes: Vec::new() }
     }
 
-    /// Whether a tree was found to have the page.
     pub fn has_reached(&self, number: PageNumber) -> bool {
-        self.reached[number.0 as usize / 64] & (1 << (number.0 % 64)) != 0
+        self.reached.contains(number)
     }
 
-    /// Notes that a tree has the page, if it is one of the file.
     fn reach(&mut self, number: PageNumber) {
         if number.0 < self.page_count {
-            self.reached[number.0 as usize / 64] |= 1 << (number.0 % 64);
+            self.reached.insert(number);
         }
     }
 
-    /// Walks the tree of trees.
+    /// Returns the readable entries of the tree of trees.
     pub fn names(
         &mut self,
         trees: &TreeState,
         report: &mut SalvageReport,
-        mut sink: impl FnMut(PageNumber, &[u8], &[u8]),
-    ) -> Result<(), SalvageError> {
-        let part = Part { tree: None, kind: TreeKind::Plain, key: None };
-        let sink = &mut |found: Found<'_>| {
-            match found {
-                Found::Entry(page, name, state) => sink(page, name, state),
-                Found::Value(..) => unreachable!("the tree of trees is a plain one"),
+    ) -> Result<Vec<(String, TreeState)>, SalvageError> {
+        let (mut valid, mut invalid) = (Vec::new(), Vec::new());
+        let sink = &mut |found: FoundItem<'_>| {
+            let FoundItem::Entry(page, name, state) = found else { unreachable!("the tree of trees is a plain tree") };
+            match (String::from_utf8(name.to_vec()), TreeState::decode(state)) {
+                (Ok(name), Some(state)) => valid.push((name, state)),
+                _ => invalid.push((page, String::from_utf8_lossy(name).into_owned())),
             }
             Ok(())
         };
-        Tour { walk: self, report, sink }.whole_tree(part, trees)
+        let owner = Owner { tree: None, kind: TreeKind::Plain, key: None };
+        SubtreeWalk { walk: self, report, sink }.whole_tree(owner, trees)?;
+        for (page, name) in invalid {
+            self.holes.push(Hole::all_names());
+            report.lose(Some(&name), Some(page), "the state of the tree is invalid");
+        }
+        Ok(valid)
     }
 
-    /// Copies what can be read of a tree.
+    /// Copies the readable entries of a tree.
     pub fn tree(
         &mut self,
         name: &str,
@@ -89,152 +91,129 @@ impl<'s, S: PageSource + ?Sized> Walk<'s, S> {
         copy: &mut Copier,
         report: &mut SalvageReport,
     ) -> Result<(), SalvageError> {
-        let part = Part { tree: Some(name), kind: tree.kind, key: None };
-        Tour { walk: self, report, sink: &mut |found| copy.take(name, found) }.whole_tree(part, tree)
+        let owner = Owner { tree: Some(name), kind: tree.kind, key: None };
+        SubtreeWalk { walk: self, report, sink: &mut |found| copy.take(name, found) }.whole_tree(owner, tree)
     }
 
-    /// Copies what can be read of a subtree that nothing refers to any more, into the tree of `part`.
+    /// Copies the readable entries of an orphaned subtree into the tree of `owner`.
     pub fn orphan(
         &mut self,
-        part: Part<'_>,
+        owner: Owner<'_>,
         (number, level): (PageNumber, u8),
         copy: &mut Copier,
         report: &mut SalvageReport,
     ) -> Result<(), SalvageError> {
-        let name = part.tree.expect("a tree to copy into");
-        let sink = &mut |found: Found<'_>| copy.take(name, found);
-        Tour { walk: self, report, sink }.subtree(part, number, level, ANYWHERE)
+        let name = owner.tree.expect("a tree to copy into");
+        let sink = &mut |found: FoundItem<'_>| copy.take(name, found);
+        SubtreeWalk { walk: self, report, sink }.subtree(owner, number, level, UNBOUNDED)
     }
 }
 
 /// A walk through one tree, or a part of one.
-struct Tour<'t, 's, S: ?Sized> {
-    walk: &'t mut Walk<'s, S>,
+struct SubtreeWalk<'t, 's, S: ?Sized> {
+    walk: &'t mut SalvageWalk<'s, S>,
     report: &'t mut SalvageReport,
     sink: Sink<'t>,
 }
 
-impl<S: PageSource + ?Sized> Tour<'_, '_, S> {
-    fn whole_tree(&mut self, part: Part<'_>, tree: &TreeState) -> Result<(), SalvageError> {
+impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
+    fn whole_tree(&mut self, owner: Owner<'_>, tree: &TreeState) -> Result<(), SalvageError> {
         let Some(root) = tree.root else { return Ok(()) };
         if !(1..=MAX_HEIGHT).contains(&usize::from(tree.height)) {
-            self.report.lose(part.tree, Some(root), format!("a tree of height {}", tree.height));
+            self.report.lose(owner.tree, Some(root), format!("a tree of height {}", tree.height));
             return Ok(());
         }
-        self.subtree(part, root, tree.height - 1, ANYWHERE)
+        self.subtree(owner, root, tree.height - 1, UNBOUNDED)
     }
 
-    fn hole(&mut self, part: Part<'_>, (number, level): (PageNumber, u8), bounds: Bounds<'_>, reason: String) {
-        let reason = if part.tree.is_none() { format!("names of trees: {reason}") } else { reason };
-        let owned = |key: Option<&[u8]>| key.map(<[u8]>::to_vec);
-        let (tree, key, from, to) =
-            (part.tree.map(str::to_owned), owned(part.key), owned(bounds.from), owned(bounds.to));
-        let lost = Lost {
-            tree: tree.clone(),
-            key: key.clone(),
-            from: from.clone(),
-            to: to.clone(),
-            page: Some(number),
-            reason,
-        };
-        self.report.lost.push(lost);
-        self.walk.holes.push(Hole { tree, kind: part.kind, key, level, from, to });
+    fn hole(&mut self, owner: Owner<'_>, (number, level): (PageNumber, u8), bounds: KeyWindow<'_>, reason: String) {
+        let reason = if owner.tree.is_none() { format!("names of trees: {reason}") } else { reason };
+        let Lost { tree, key, from, to, .. } = self.lose(owner, bounds, number, reason).clone();
+        self.walk.holes.push(Hole { tree, kind: owner.kind, key, level, from, to });
     }
 
-    /// Notes that a single entry is lost, or a single value.
-    fn lose_entry(&mut self, part: Part<'_>, key: &[u8], page: PageNumber, reason: String) {
-        let (tree, of, key) = (part.tree.map(str::to_owned), part.key.map(<[u8]>::to_vec), Some(key.to_vec()));
-        self.report.lost.push(Lost { tree, key: of, from: key.clone(), to: key, page: Some(page), reason });
+    /// Reports the keys within `bounds` as lost.
+    fn lose(&mut self, owner: Owner<'_>, bounds: KeyWindow<'_>, page: PageNumber, reason: String) -> &Lost {
+        let [key, from, to] = [owner.key, bounds.from, bounds.to].map(|key| key.map(<[u8]>::to_vec));
+        self.report.lost.push_mut(Lost { tree: owner.tree.map(str::to_owned), key, from, to, page: Some(page), reason })
     }
 
     fn subtree(
         &mut self,
-        part: Part<'_>,
+        owner: Owner<'_>,
         number: PageNumber,
         level: u8,
-        bounds: Bounds<'_>,
+        bounds: KeyWindow<'_>,
     ) -> Result<(), SalvageError> {
         let here = (number, level);
         if number.0 < self.walk.page_count && self.walk.has_reached(number) {
-            self.hole(part, here, bounds, format!("page {number} belongs to more than one place"));
+            self.hole(owner, here, bounds, format!("page {number} belongs to more than one place"));
             return Ok(());
         }
         let page = match read(self.walk.source, number)? {
             Ok(page) => page,
             Err(reason) => {
                 self.walk.reach(number);
-                self.hole(part, here, bounds, reason);
+                self.hole(owner, here, bounds, reason);
                 return Ok(());
             }
         };
         let fits = |node: Node<'_>| {
             keys_fit(&node, bounds)?;
-            if level == 0 { part.check_leaf(&node) } else { Ok(()) }
+            if level == 0 { owner.check_leaf(&node) } else { Ok(()) }
         };
         let node = match Node::at_level(&page, level).and_then(|node| fits(node).map(|()| node)) {
             Ok(node) => node,
             Err(damage) => {
-                // It is not this tree's: whose it is, is to be found out.
-                self.hole(part, here, bounds, format!("page {number}: {}", damage.0));
+                // Leave the page unreached: it may belong to another tree.
+                self.hole(owner, here, bounds, format!("page {number}: {}", damage.0));
                 return Ok(());
             }
         };
         self.walk.reach(number);
         for slot in 0..node.count() {
             let result = if level == 0 {
-                self.entry(part, number, &node, slot)?
+                self.entry(owner, number, &node, slot)?
             } else {
-                self.child(part, &node, slot, level, bounds)?
+                self.child(owner, &node, slot, level, bounds)?
             };
             if let Err(damage) = result {
-                self.bad_slot(part, here, &node, slot, damage);
+                let key = if level == 0 { node.key(slot).ok() } else { None };
+                let bounds = KeyWindow { from: key, to: key };
+                let reason = format!("page {number}, slot {slot}: {}", damage.0);
+                if level == 0 && owner.kind == TreeKind::Multi && owner.key.is_none() {
+                    // The cell may have referred to a tree of values.
+                    self.hole(owner, here, bounds, reason);
+                } else {
+                    self.lose(owner, bounds, number, reason);
+                }
             }
         }
         Ok(())
     }
 
-    /// Notes a cell that makes no sense, under its key if that can be read.
-    fn bad_slot(
-        &mut self,
-        part: Part<'_>,
-        (number, level): (PageNumber, u8),
-        node: &Node<'_>,
-        slot: usize,
-        damage: Damage,
-    ) {
-        let key = if level == 0 { node.key(slot).ok().map(<[u8]>::to_vec) } else { None };
-        if level == 0 && part.kind == TreeKind::Multi && part.key.is_none() {
-            // It may have named a tree of values.
-            let tree = part.tree.map(str::to_owned);
-            self.walk.holes.push(Hole { tree, kind: part.kind, key: None, level, from: key.clone(), to: key.clone() });
-        }
-        let reason = format!("page {number}, slot {slot}: {}", damage.0);
-        let (tree, of) = (part.tree.map(str::to_owned), part.key.map(<[u8]>::to_vec));
-        self.report.lost.push(Lost { tree, key: of, from: key.clone(), to: key, page: Some(number), reason });
-    }
-
     fn child(
         &mut self,
-        part: Part<'_>,
+        owner: Owner<'_>,
         node: &Node<'_>,
         slot: usize,
         level: u8,
-        bounds: Bounds<'_>,
+        bounds: KeyWindow<'_>,
     ) -> Result<Result<(), Damage>, SalvageError> {
         let place = || {
             let from = if slot == 0 { bounds.from } else { Some(node.key(slot)?) };
             let to = if slot + 1 == node.count() { bounds.to } else { Some(node.key(slot + 1)?) };
-            Ok((node.child(slot)?, Bounds { from, to }))
+            Ok((node.child(slot)?, KeyWindow { from, to }))
         };
         match place() {
-            Ok((child, bounds)) => self.subtree(part, child, level - 1, bounds).map(Ok),
+            Ok((child, bounds)) => self.subtree(owner, child, level - 1, bounds).map(Ok),
             Err(damage) => Ok(Err(damage)),
         }
     }
 
     fn entry(
         &mut self,
-        part: Part<'_>,
+        owner: Owner<'_>,
         number: PageNumber,
         node: &Node<'_>,
         slot: usize,
@@ -243,42 +222,42 @@ impl<S: PageSource + ?Sized> Tour<'_, '_, S> {
             Ok(cell) => cell,
             Err(damage) => return Ok(Err(damage)),
         };
-        match (part.key, part.kind) {
+        match (owner.key, owner.kind) {
             (Some(key), _) => match check_bare(&cell) {
-                Ok(()) => (self.sink)(Found::Value(key, cell.key)).map(Ok),
+                Ok(()) => (self.sink)(FoundItem::Value(key, cell.key)).map(Ok),
                 Err(damage) => Ok(Err(damage)),
             },
-            (None, TreeKind::Plain) => self.plain_entry(part, number, &cell).map(Ok),
+            (None, TreeKind::Plain) => self.plain_entry(owner, number, &cell).map(Ok),
             (None, TreeKind::Multi) => match cell.multi_values() {
-                Ok(values) => self.values(part, cell.key, values).map(Ok),
+                Ok(values) => self.values(owner, cell.key, values).map(Ok),
                 Err(damage) => Ok(Err(damage)),
             },
         }
     }
 
-    fn plain_entry(&mut self, part: Part<'_>, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), SalvageError> {
+    fn plain_entry(&mut self, owner: Owner<'_>, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), SalvageError> {
         let (first, length) = match cell.payload {
-            Payload::Inline(value) => return (self.sink)(Found::Entry(number, cell.key, value)),
+            Payload::Inline(value) => return (self.sink)(FoundItem::Entry(number, cell.key, value)),
             Payload::Overflow(first, length) => (first, length as usize),
         };
         match self.long_value(first, length)? {
-            Ok(value) => (self.sink)(Found::Entry(number, cell.key, &value)),
+            Ok(value) => (self.sink)(FoundItem::Entry(number, cell.key, &value)),
             Err((page, reason)) => {
-                self.lose_entry(part, cell.key, page, reason);
+                self.lose(owner, KeyWindow { from: Some(cell.key), to: Some(cell.key) }, page, reason);
                 Ok(())
             }
         }
     }
 
-    /// All values of a key, as far as they can be read.
-    fn values(&mut self, part: Part<'_>, key: &[u8], values: Values<'_>) -> Result<(), SalvageError> {
+    /// Copies the readable values of a key.
+    fn values(&mut self, owner: Owner<'_>, key: &[u8], values: Values<'_>) -> Result<(), SalvageError> {
         match values {
-            Values::List(list) => list.iter().try_for_each(|value| (self.sink)(Found::Value(key, value))),
-            Values::Tree(tree) => self.whole_tree(Part { key: Some(key), ..part }, &tree),
+            Values::List(list) => list.iter().try_for_each(|value| (self.sink)(FoundItem::Value(key, value))),
+            Values::Tree(tree) => self.whole_tree(Owner { key: Some(key), ..owner }, &tree),
         }
     }
 
-    /// A value in a run of pages, or the page of it that is lost.
+    /// Reads a value from a run of pages, or returns the run's first damaged page.
     fn long_value(
         &mut self,
         first: PageNumber,
@@ -290,7 +269,7 @@ impl<S: PageSource + ?Sized> Tour<'_, '_, S> {
             self.walk.reach(number);
             match run_page(self.walk.source, first, index) {
                 Ok(page) => value.extend_from_slice(&page.bytes()[PAGE_HEADER_BYTES..]),
-                Err(error) => lost = lost.or(Some((number, reason(error)?))),
+                Err(error) => lost = lost.or(Some((number, page_damage(error)?))),
             }
         }
         value.truncate(length);
@@ -298,33 +277,24 @@ impl<S: PageSource + ?Sized> Tour<'_, '_, S> {
     }
 }
 
-/// Whether the keys of a page are in order and within the bounds that the tree sets: else it is another's page, or an
-/// older version of it.
-fn keys_fit(node: &Node<'_>, bounds: Bounds<'_>) -> Result<(), Damage> {
+/// Checks that a page's keys are in order and within `bounds`. If not, the page is stale or belongs to another tree.
+fn keys_fit(node: &Node<'_>, bounds: KeyWindow<'_>) -> Result<(), Damage> {
     let mut previous: Option<&[u8]> = None;
     for slot in usize::from(!node.is_leaf())..node.count() {
-        // A cell that cannot be read is told of when it is met.
+        // The walk reports an unreadable cell when it reaches it.
         let Ok(key) = node.key(slot) else { continue };
         if previous.is_some_and(|previous| previous >= key) {
             return Err(Damage("keys out of order"));
         }
         if bounds.from.is_some_and(|from| key < from) || bounds.to.is_some_and(|to| key >= to) {
-            return Err(Damage("a key outside the bounds that the branch above sets"));
+            return Err(Damage("a key outside the bounds of the parent branch"));
         }
         previous = Some(key);
     }
     Ok(())
 }
 
-/// What is wrong with a page, in words; an error if it is not the page's fault.
-pub(super) fn reason(error: ReadError) -> Result<String, SalvageError> {
-    match error {
-        ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. }) => Ok(what),
-        error => Err(error.into()),
-    }
-}
-
-/// Reads a page, or says what is wrong with it.
+/// Reads a page. The inner error describes its damage.
 pub(super) fn read<S: PageSource + ?Sized>(
     source: &S,
     number: PageNumber,
@@ -332,6 +302,6 @@ pub(super) fn read<S: PageSource + ?Sized>(
     match source.page(number) {
         Ok(page) if page.kind() == Some(PageKind::Free) => Ok(Err(format!("page {number} is free"))),
         Ok(page) => Ok(Ok(page)),
-        Err(error) => reason(error).map(Err),
+        Err(error) => Ok(Err(page_damage(error)?)),
     }
 }
