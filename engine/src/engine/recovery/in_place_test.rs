@@ -91,7 +91,7 @@ fn blind_replay_stops_at_a_record_that_frees_what_never_was() {
     let store = engine.core.store();
     let target = AppliedState { log_id: Some(bad), ..checkpoint.clone() };
     let replayed = replay_blindly(&store.data, &store.journal, &checkpoint, &target, &FailPoints::default());
-    assert_names(&replayed.err().expect("refused").to_string(), &bad.to_string());
+    assert_names(&replayed.expect_err("refused").to_string(), &bad.to_string());
 }
 
 /// Page 0 in the file is newer than the records, and of a smaller state, whose length the file has already: what they free
