@@ -49,7 +49,6 @@
 //! # }
 //! ```
 
-mod commit;
 mod committer;
 #[cfg(test)]
 mod database_test;
@@ -219,6 +218,6 @@ impl Database {
 /// Drawn from the standard library's source of random hash keys, which the operating system seeds.
 fn random_database_id() -> DatabaseId {
     use std::hash::{BuildHasher, RandomState};
-    let half = || u128::from(RandomState::new().hash_one(commit::now_micros()));
+    let half = || u128::from(RandomState::new().hash_one(committer::now_micros()));
     DatabaseId(half() << 64 | half())
 }

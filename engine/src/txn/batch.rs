@@ -1,48 +1,37 @@
 //! A batch: the transactions that are merged into one frame, executed one after the other.
+//!
+//! Going back within a batch: to where the open transaction began, or to a savepoint in it.
+//!
+//! Both are a [`Mark`]. What pages were is kept in an undo log, of which a mark is a length: going back puts back, from the
+//! newest on, what was noted behind it. A page is noted once between two marks, by a count of its `Arc`; the copy is made
+//! when it is written to next. So a mark costs what the table of open trees and the allocator's summaries take, and each
+//! page that is touched behind it costs one copy, which counts towards the batch's memory until the transaction ends.
+//!
+//! What is gone back over leaves no trace: pages, page numbers, the allocator, trees, names, operations and where their
+//! values stand are what they would be had it never been done, and the record comes out the same, byte for byte. Only the
+//! count of tree mutations goes on: it says what was executed.
 
-use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use calamus_disk::ids::{Digest, PageNumber, Timeline, TxnId};
 use parking_lot::ArcMutexGuard;
 
 use super::error::BatchError;
-use super::in_tree::InTree;
-use super::names::TreeNames;
-use super::pages::BatchPages;
-use super::savepoint::OpenTxn;
-use super::trees::{OpenTrees, TreeInfo};
+use super::operations::{InTree, Pending, PendingValue};
+use super::pages::{BatchPages, PagesMark};
+use super::trees::{OpenTrees, TreeNames};
 use crate::journal::frame::MAX_PAYLOAD_BYTES;
+use crate::space::Footprint;
 use crate::store::Store;
-use crate::store::ops::OperationKind;
 use crate::store::record::RECORD_HEADER_BYTES;
-use crate::tree::btree::{
-    self, Appended, Cursor, Edge, Entry, MAX_KEY_BYTES, MAX_VALUE_BYTES, PageRef, PageSource, ReadError, Step,
-    TreeKind, TreeState,
-};
+use crate::tree::btree::{PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;
 use crate::tree::page::superblock::Superblock;
 
 /// How much larger than its record the changed pages of a batch may be in memory. The record of a page that changed in a
 /// few bytes is a hundredth of the page; what is between is a matter of memory, not of the journal.
 pub const PAGES_PER_RECORD: usize = 4;
-
-/// An operation of the batch, whose value's place is known when the batch ends.
-pub(super) struct Pending {
-    pub(super) txn: u32,
-    pub(super) kind: OperationKind,
-    /// Its place among the names.
-    pub(super) tree: u16,
-    pub(super) key: Vec<u8>,
-    pub(super) value: PendingValue,
-}
-
-pub(super) enum PendingValue {
-    None,
-    Inline(Vec<u8>),
-    /// In the tree, under the operation's key; where it was put, if that is known.
-    InTree(Option<Step>),
-}
 
 /// An open batch. Only one is open at a time; dropping it drops what it did.
 ///
@@ -180,254 +169,173 @@ impl Batch {
             + AT_THE_END
     }
 
-    pub(super) fn note(
-        &mut self,
-        kind: OperationKind,
-        tree: &str,
-        key: &[u8],
-        value: PendingValue,
-    ) -> Result<(), BatchError> {
-        let named = self.names.place_of(tree).ok_or(BatchError::TooManyTrees)?;
-        let open = self.open.as_mut().expect("operations run in a transaction");
-        open.changed = true;
-        let inline = if let PendingValue::Inline(bytes) = &value { bytes.len() } else { 0 };
-        self.operation_bytes += 24 + tree.len() + key.len() + inline + in_tree_of_trees(kind);
-        let txn = u32::try_from(self.txns()).expect("a batch is bounded in bytes");
-        self.operations.push(Pending { txn, kind, tree: named, key: key.to_vec(), value });
-        Ok(())
+    /// From here on the open transaction is used by others, who may not end it: the methods that would do nothing, and
+    /// [`Self::take_back`] tells of it.
+    pub(crate) fn lend(&mut self) {
+        (self.lent, self.misused) = (true, None);
     }
 
-    /// Whether there is a tree of this name.
-    pub fn tree_exists(&self, tree: &str) -> Result<bool, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.is_some())
-    }
-
-    /// What there is to know of a tree as it is now; `None` if there is none of this name.
-    pub fn tree_info(&self, tree: &str) -> Result<Option<TreeInfo>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| TreeInfo::new(tree.to_owned(), &state)))
-    }
-
-    /// All trees as they are now, by name.
-    pub fn list_trees(&self) -> Result<Vec<TreeInfo>, BatchError> {
-        let trees = self.trees.list(&self.pages)?;
-        Ok(trees.into_iter().map(|(name, state)| TreeInfo::new(name, &state)).collect())
-    }
-
-    /// Makes an empty tree; `false` if it was there.
+    /// The end of [`Self::lend`].
     ///
     /// # Errors
-    /// [`BatchError::ManyValues`] if there is a multi-value tree of this name.
-    pub fn create_tree(&mut self, tree: &str) -> Result<bool, BatchError> {
-        self.create(tree, TreeKind::Plain)
+    /// [`BatchError::EndedWithin`] if somebody tried to end the transaction. It is open all the same.
+    pub(crate) fn take_back(&mut self) -> Result<(), BatchError> {
+        self.lent = false;
+        self.misused.take().map_or(Ok(()), |method| Err(BatchError::EndedWithin(method)))
     }
 
-    pub(super) fn create(&mut self, tree: &str, kind: TreeKind) -> Result<bool, BatchError> {
-        let state = self.trees.open(&self.pages, tree)?;
-        if let Some(state) = state {
-            return if state.kind == kind { Ok(false) } else { Err(BatchError::other_kind(state.kind, tree)) };
+    /// Whether the batch is lent; then the method is noted, the first of them.
+    fn is_lent(&mut self, method: &'static str) -> bool {
+        if self.lent {
+            self.misused.get_or_insert(method);
         }
-        *state = Some(TreeState::empty(kind));
-        let operation = match kind {
-            TreeKind::Plain => OperationKind::CreateTree,
-            TreeKind::Multi => OperationKind::CreateMultiTree,
-        };
-        self.note(operation, tree, &[], PendingValue::None)?;
-        Ok(true)
+        self.lent
     }
 
-    /// Drops a tree with all its entries; `false` if it was not there.
-    pub fn drop_tree(&mut self, tree: &str) -> Result<bool, BatchError> {
-        // Before it is walked: one that is too large would be walked for nothing.
-        let pages = self.trees.look(&self.pages, tree)?.map_or(0, |state| state.pages);
-        self.pages.may_free(pages)?;
-        self.keep_values(tree, Bound::Unbounded, Bound::Unbounded)?;
-        let Some(mut state) = self.trees.open(&self.pages, tree)?.take() else { return Ok(false) };
-        btree::destroy(&mut self.pages, &mut state)?;
-        self.note(OperationKind::DropTree, tree, &[], PendingValue::None)?;
-        Ok(true)
-    }
-
-    /// Renames a tree; `false` if there is none of the old name.
-    pub fn rename_tree(&mut self, tree: &str, new_name: &str) -> Result<bool, BatchError> {
-        if self.trees.open(&self.pages, new_name)?.is_some() {
-            return Err(BatchError::TreeExists(new_name.to_owned()));
-        }
-        self.keep_values(tree, Bound::Unbounded, Bound::Unbounded)?;
-        let Some(state) = self.trees.open(&self.pages, tree)?.take() else { return Ok(false) };
-        *self.trees.open(&self.pages, new_name)? = Some(state);
-        self.note(OperationKind::RenameTree, tree, &[], PendingValue::Inline(new_name.as_bytes().to_vec()))?;
-        Ok(true)
-    }
-
-    /// The entry of a key, as the transactions so far left it. `None` also if there is no such tree.
-    pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, BatchError> {
-        match self.trees.look(&self.pages, tree)? {
-            Some(state) => Ok(btree::get(&self.pages, &state, key)?),
-            None => Ok(None),
-        }
-    }
-
-    /// A cursor over a tree; `None` if there is none of this name.
-    pub fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Cursor::new(&self.pages, state)))
-    }
-
-    pub(super) fn tree_mut<'a>(
-        trees: &'a mut OpenTrees,
-        pages: &BatchPages,
-        tree: &str,
-    ) -> Result<&'a mut TreeState, BatchError> {
-        trees.open(pages, tree)?.as_mut().ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))
-    }
-
-    /// A plain tree, to put into.
-    fn plain_at_edge<'a>(
-        trees: &'a mut OpenTrees,
-        pages: &BatchPages,
-        tree: &str,
-    ) -> Result<(&'a mut TreeState, &'a mut Edge), BatchError> {
-        let (state, edge) = trees.open_at_edge(pages, tree)?;
-        let state = state.as_mut().ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
-        if state.kind == TreeKind::Plain { Ok((state, edge)) } else { Err(BatchError::other_kind(state.kind, tree)) }
-    }
-
-    /// A plain tree, to change.
-    pub(super) fn plain_mut<'a>(
-        trees: &'a mut OpenTrees,
-        pages: &BatchPages,
-        tree: &str,
-    ) -> Result<&'a mut TreeState, BatchError> {
-        let state = Self::tree_mut(trees, pages, tree)?;
-        if state.kind == TreeKind::Plain { Ok(state) } else { Err(BatchError::other_kind(state.kind, tree)) }
-    }
-
-    /// Writes a key; the version of what it replaces.
-    pub fn put(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<Option<TxnId>, BatchError> {
-        check_key(key)?;
-        if value.len() > MAX_VALUE_BYTES {
-            return Err(BatchError::ValueLength(value.len()));
-        }
-        let version = self.last_txn.next();
-        let appended = self.append(tree, key, value, version)?;
-        // No operation of the batch has its value in the tree under a key that is above all others.
-        if appended == Appended::NotAtEdge {
-            self.keep_value(tree, key)?;
-        }
-        let (previous, place) = if let Appended::Done(place) = appended {
-            (None, Some(place))
-        } else {
-            let (state, edge) = Self::plain_at_edge(&mut self.trees, &self.pages, tree)?;
-            let put = btree::insert_minding(&mut self.pages, state, edge, key, value, version)?;
-            (put.previous, put.place)
-        };
-        self.note(OperationKind::Put, tree, key, PendingValue::InTree(place))?;
-        Ok(previous)
-    }
-
-    /// Writes a key that is above all others of its tree, if it is known to be one.
-    fn append(&mut self, tree: &str, key: &[u8], value: &[u8], version: TxnId) -> Result<Appended, BatchError> {
-        let (state, edge) = Self::plain_at_edge(&mut self.trees, &self.pages, tree)?;
-        Ok(btree::append(&mut self.pages, state, edge, key, value, version)?)
-    }
-
-    /// Deletes a key, in a multi-value tree with all its values; the version of what it deletes, `None` if it was not
-    /// there.
-    pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<Option<TxnId>, BatchError> {
-        check_key(key)?;
-        self.keep_value(tree, key)?;
-        let state = Self::tree_mut(&mut self.trees, &self.pages, tree)?;
-        let previous = btree::remove(&mut self.pages, state, key)?;
-        if previous.is_some() {
-            self.note(OperationKind::Delete, tree, key, PendingValue::None)?;
-        }
-        Ok(previous)
-    }
-
-    /// Deletes the keys of a range; how many there were. A bound may be empty, but no longer than a key.
-    pub fn delete_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
-        check_bounds(start, end)?;
-        self.keep_values(tree, start, end)?;
-        let state = Self::tree_mut(&mut self.trees, &self.pages, tree)?;
-        let deleted = btree::remove_range(&mut self.pages, state, start, end)?;
-        if deleted > 0 {
-            self.note_deleted_range(tree, start, end)?;
-        }
-        Ok(deleted)
-    }
-
-    /// Deletes the first part of a range: at most `keys` keys, and about as many as own `pages` pages of 8 KiB; at least one.
-    /// Returns how many there were, and the key at which the rest of the range begins, if there is a rest.
+    /// Begins a transaction, and says which id it gets if it changes something.
     ///
-    /// A range of any size is deleted by a transaction for each part, so that no other one waits for long:
+    /// # Panics
+    /// When one is open.
+    pub fn begin_txn(&mut self) -> TxnId {
+        if self.is_lent("begin_txn") {
+            return self.last_txn.next();
+        }
+        assert!(self.open.is_none(), "a transaction is open");
+        let begin = self.mark(false);
+        let pages_in_use = self.pages.in_use();
+        self.open = Some(OpenTxn { begin, savepoints: Vec::new(), changed: false, pages_in_use });
+        self.last_txn.next()
+    }
+
+    /// Ends the transaction; its id if it changed something.
+    ///
+    /// # Panics
+    /// When none is open.
+    pub fn commit_txn(&mut self) -> Option<TxnId> {
+        if self.is_lent("commit_txn") {
+            return None;
+        }
+        let open = self.open.take().expect("a transaction is open");
+        self.pages.forget_marks();
+        self.kept.clear();
+        if !open.changed {
+            return None;
+        }
+        self.last_txn = self.last_txn.next();
+        Some(self.last_txn)
+    }
+
+    /// What the open transaction did so far to the space that the database takes.
+    ///
+    /// # Panics
+    /// When none is open.
+    #[must_use]
+    pub fn footprint(&self) -> Footprint {
+        let open = self.open.as_ref().expect("a transaction is open");
+        let done = &self.operations[open.begin.operations..];
+        let only_deletes = done.iter().all(|operation| operation.kind.only_frees());
+        match open.changed {
+            false => Footprint::Nothing,
+            true if only_deletes => Footprint::Deletes,
+            true if self.pages.in_use() <= open.pages_in_use => Footprint::Keeps,
+            true => Footprint::Grows,
+        }
+    }
+
+    /// Undoes the transaction, and nothing else of the batch.
+    ///
+    /// # Panics
+    /// When none is open.
+    pub fn rollback_txn(&mut self) {
+        if self.is_lent("rollback_txn") {
+            return;
+        }
+        let open = self.open.take().expect("a transaction is open");
+        self.go_back(&open.begin);
+        self.pages.forget_marks();
+        self.kept.clear();
+    }
+
+    /// Remembers where the open transaction stands, so that [`Self::rollback_to`] can undo what it does from here on and
+    /// nothing else. Savepoints nest, and go with their transaction.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let directory = tempfile::tempdir()?;
     /// # let database = calamus_engine::Database::open(directory.path())?;
-    /// use std::ops::Bound;
-    ///
-    /// # database.write(|txn| txn.create_tree("birds"))?;
-    /// let mut rest = Some(Vec::new());
-    /// while let Some(start) = rest.take() {
-    ///     database.write(|txn| {
-    ///         (_, rest) = txn.delete_range_part("birds", Bound::Included(&start), Bound::Unbounded, 100_000, 4096)?;
-    ///         Ok(())
-    ///     })?;
-    /// }
+    /// database.write(|txn| {
+    ///     txn.create_tree("birds")?;
+    ///     txn.put("birds", b"heron", b"grey")?;
+    ///     let savepoint = txn.savepoint();
+    ///     txn.delete("birds", b"heron")?;
+    ///     txn.create_tree("fish")?;
+    ///     txn.rollback_to(savepoint)?;
+    ///     assert!(txn.get("birds", b"heron")?.is_some());
+    ///     Ok(())
+    /// })?;
+    /// assert!(!database.read().trees()?.iter().any(|(name, _)| name == "fish"));
     /// # Ok(())
     /// # }
     /// ```
-    pub fn delete_range_part(
-        &mut self,
-        tree: &str,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-        keys: u64,
-        pages: u64,
-    ) -> Result<(u64, Option<Vec<u8>>), BatchError> {
-        check_bounds(start, end)?;
-        let state = self.trees.look(&self.pages, tree)?.ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
-        let rest = btree::first_part(&self.pages, &state, start, end, keys, pages)?.next;
-        let deleted = self.delete_range(tree, start, rest.as_deref().map_or(end, Bound::Excluded))?;
-        Ok((deleted, rest))
+    ///
+    /// # Panics
+    /// When no transaction is open.
+    pub fn savepoint(&mut self) -> Savepoint {
+        // One count for all batches: so a savepoint of one is none of another.
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        let changed = self.open.as_ref().expect("a transaction is open").changed;
+        let mark = self.mark(changed);
+        let savepoint = Savepoint(NEXT.fetch_add(1, Ordering::Relaxed));
+        self.open.as_mut().expect("a transaction is open").savepoints.push((savepoint, mark));
+        savepoint
     }
 
-    pub(super) fn note_deleted_range(
-        &mut self,
-        tree: &str,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-    ) -> Result<(), BatchError> {
-        let (first, bounds) = encode_range(start, end);
-        self.note(OperationKind::DeleteRange, tree, &first, PendingValue::Inline(bounds))
+    /// Undoes what the open transaction did since `savepoint`, which stays: it can be gone back to again. Those made
+    /// behind it are gone.
+    ///
+    /// # Errors
+    /// [`BatchError::NoSuchSavepoint`] if it was made in another transaction, or behind one that was gone back to. Then
+    /// nothing changes.
+    ///
+    /// # Panics
+    /// When no transaction is open.
+    pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), BatchError> {
+        let mut open = self.open.take().expect("a transaction is open");
+        let place = open.savepoints.iter().rposition(|(other, _)| *other == savepoint);
+        if let Some(place) = place {
+            open.savepoints.truncate(place + 1);
+            let mark = &open.savepoints[place].1;
+            self.go_back(mark);
+            open.changed = mark.changed;
+        }
+        self.open = Some(open);
+        place.map(drop).ok_or(BatchError::NoSuchSavepoint)
     }
 
-    /// Before a key changes again: an earlier operation of this batch on it keeps its value itself.
-    pub(super) fn keep_value(&mut self, tree: &str, key: &[u8]) -> Result<(), BatchError> {
-        let Some(tree) = self.names.find(tree) else { return Ok(()) };
-        let Some(place) = self.in_tree.take(&self.operations, tree, key) else { return Ok(()) };
-        self.kept.push(place);
-        self.materialise(place)
+    fn mark(&mut self, changed: bool) -> Mark {
+        Mark {
+            pages: self.pages.mark(),
+            trees: self.trees.clone(),
+            operations: self.operations.len(),
+            kept: self.kept.len(),
+            names: self.names.len(),
+            operation_bytes: self.operation_bytes,
+            changed,
+        }
     }
 
-    /// As [`Self::keep_value`], for every operation in a range.
-    pub(super) fn keep_values(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
-        let Some(tree) = self.names.find(tree) else { return Ok(()) };
-        let places = self.in_tree.take_range(&self.operations, tree, start, end);
-        // Noted before one of them fails: going back puts them all back.
-        self.kept.extend(&places);
-        places.into_iter().try_for_each(|place| self.materialise(place))
-    }
-
-    fn materialise(&mut self, place: usize) -> Result<(), BatchError> {
-        let pending = &self.operations[place];
-        assert!(matches!(pending.value, PendingValue::InTree(_)), "an operation whose value was taken already");
-        let tree = self.names.get(pending.tree);
-        let entry = self.get(tree, &pending.key)?.expect("what the batch wrote is there until it changes it");
-        let bytes = entry.value.to_vec()?;
-        self.operation_bytes += bytes.len();
-        self.operations[place].value = PendingValue::Inline(bytes);
-        Ok(())
+    fn go_back(&mut self, mark: &Mark) {
+        self.pages.roll_back_to(&mark.pages);
+        self.trees = mark.trees.clone();
+        self.in_tree.truncate(&self.operations, mark.operations);
+        self.operations.truncate(mark.operations);
+        // The tree has the values again that these took into themselves because they were to go from it.
+        for place in self.kept.drain(mark.kept..).filter(|place| *place < mark.operations) {
+            self.operations[place].value = PendingValue::InTree(None);
+            self.in_tree.put_back(&self.operations, place);
+        }
+        self.names.truncate(mark.names);
+        self.operation_bytes = mark.operation_bytes;
     }
 }
 
@@ -437,54 +345,28 @@ impl PageSource for Batch {
     }
 }
 
-/// A bound may be empty, but no longer than a key.
-pub(super) fn check_bounds(start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
-    for bound in [start, end] {
-        if let Bound::Included(key) | Bound::Excluded(key) = bound
-            && key.len() > MAX_KEY_BYTES
-        {
-            return Err(BatchError::KeyLength(key.len()));
-        }
-    }
-    Ok(())
+/// A place in an open transaction that it can go back to: see [`Batch::savepoint`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Savepoint(u64);
+
+/// The state of a batch.
+pub(super) struct Mark {
+    pages: PagesMark,
+    trees: OpenTrees,
+    operations: usize,
+    /// How many values operations had taken into themselves.
+    kept: usize,
+    names: usize,
+    operation_bytes: usize,
+    changed: bool,
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), BatchError> {
-    if key.is_empty() || key.len() > MAX_KEY_BYTES {
-        return Err(BatchError::KeyLength(key.len()));
-    }
-    Ok(())
-}
-
-/// What an operation makes the tree of trees need at the end, in bytes: a name that comes or goes changes a leaf and at
-/// most one beside it.
-fn in_tree_of_trees(kind: OperationKind) -> usize {
-    match kind {
-        OperationKind::Put
-        | OperationKind::Delete
-        | OperationKind::DeleteRange
-        | OperationKind::AddValue
-        | OperationKind::RemoveValue
-        | OperationKind::RemoveValues => 0,
-        OperationKind::CreateTree | OperationKind::CreateMultiTree | OperationKind::DropTree => 2 * PAGE_BYTES,
-        OperationKind::RenameTree => 4 * PAGE_BYTES,
-    }
-}
-
-/// A range as an operation carries it: the start as its key; in the value, one byte of bounds (1: start excluded,
-/// 2: end excluded, 4: end included, neither: no end) and the end.
-pub(super) fn encode_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> (Vec<u8>, Vec<u8>) {
-    let (start, start_bits) = match start {
-        Bound::Included(key) => (key, 0),
-        Bound::Excluded(key) => (key, 1),
-        Bound::Unbounded => (&[][..], 0),
-    };
-    let (end, end_bits) = match end {
-        Bound::Excluded(key) => (key, 2),
-        Bound::Included(key) => (key, 4),
-        Bound::Unbounded => (&[][..], 0),
-    };
-    let mut bounds = vec![start_bits | end_bits];
-    bounds.extend_from_slice(end);
-    (start.to_vec(), bounds)
+/// The open transaction.
+pub(super) struct OpenTxn {
+    begin: Mark,
+    /// Those that can be gone back to, oldest first.
+    savepoints: Vec<(Savepoint, Mark)>,
+    pub(super) changed: bool,
+    /// Pages in use when it began.
+    pages_in_use: u64,
 }

@@ -3,21 +3,14 @@
 //! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).
 
 mod batch;
-mod compact;
-mod diff;
-mod drop;
 mod error;
-mod freed;
-mod in_tree;
-mod multi;
-mod names;
+mod in_place;
+mod operations;
 mod pages;
 mod read;
-mod reserve;
-mod savepoint;
 mod seal;
 mod trees;
-mod write_cursor;
+mod write;
 
 #[cfg(test)]
 mod batch_test;
@@ -36,15 +29,12 @@ mod write_cursor_test;
 pub use crate::store::{ops, record};
 #[allow(unused_imports)]
 pub(crate) use crate::tree::alloc::Compaction;
-pub use batch::{Batch, PAGES_PER_RECORD};
-pub use drop::DropProgress;
+pub use batch::{Batch, PAGES_PER_RECORD, Savepoint};
 pub use error::BatchError;
-pub use names::MAX_NAMES;
+pub use in_place::{Reserved, WriteCursor};
 pub use pages::{BatchPages, MAX_FREED_PAGES};
 pub use read::{ReadTxn, TreeView};
-pub use reserve::Reserved;
-pub use savepoint::Savepoint;
 pub use seal::Staged;
 pub(crate) use trees::list as list_trees;
-pub use trees::{MAX_NAME_BYTES, TreeInfo};
-pub use write_cursor::WriteCursor;
+pub use trees::{MAX_NAME_BYTES, MAX_NAMES, TreeInfo};
+pub use write::DropProgress;

@@ -4,10 +4,14 @@ use std::ops::Bound;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
+use super::batch::Batch;
+use super::error::BatchError;
+use super::pages::BatchPages;
 use super::trees::{self, TreeInfo};
 use crate::store::View;
 use crate::store::current::ReadersStore;
 use crate::store::versions::Registration;
+use crate::tree::btree::multi::{self, Keys, ValuesCursor};
 use crate::tree::btree::{self, Cursor, Entry, PageRef, PageSource, Range, ReadError, TreeState};
 use crate::tree::page::Page;
 
@@ -138,6 +142,47 @@ impl ReadTxn {
     pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Option<u64>, ReadError> {
         self.tree(tree)?.map(|state| btree::count_range(self, &state, start, end)).transpose()
     }
+
+    /// Whether a value stands under a key of a multi-value tree. `false` also if there is no such tree.
+    pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, ReadError> {
+        self.open_tree(tree)?.map_or(Ok(false), |tree| tree.contains(key, value))
+    }
+
+    /// How many values stand under a key of a multi-value tree, without a look at them. 0 also if there is no such tree.
+    pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, ReadError> {
+        self.open_tree(tree)?.map_or(Ok(0), |tree| tree.count_values(key))
+    }
+
+    /// The values of a key of a multi-value tree, to be walked over in both directions; none also if there is no such tree.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let directory = tempfile::tempdir()?;
+    /// # let database = calamus_engine::Database::open(directory.path())?;
+    /// # database.write(|txn| {
+    /// #     txn.create_multi_tree("seen at")?;
+    /// #     ["brook", "lake", "reeds"].iter().try_for_each(|place| txn.add("seen at", b"heron", place.as_bytes()).map(drop))
+    /// # })?;
+    /// let snapshot = database.read();
+    /// let mut places = snapshot.values("seen at", b"heron")?;
+    /// let mut there = places.seek(b"l")?;
+    /// while there {
+    ///     println!("{}", String::from_utf8_lossy(places.value()));
+    ///     there = places.next()?;
+    /// }
+    /// assert!(places.previous()?);
+    /// assert_eq!(places.value(), b"reeds");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn values(&self, tree: &str, key: &[u8]) -> Result<ValuesCursor<'_, Self>, ReadError> {
+        self.open_tree(tree)?.map_or_else(|| Ok(ValuesCursor::nothing()), |tree| tree.values(key))
+    }
+
+    /// The keys of a tree of either kind; `None` if there is no tree of this name.
+    pub fn keys(&self, tree: &str) -> Result<Option<Keys<'_, Self>>, ReadError> {
+        Ok(self.open_tree(tree)?.map(|tree| tree.keys()))
+    }
 }
 
 impl PageSource for ReadTxn {
@@ -198,6 +243,26 @@ impl<'a> TreeView<'a> {
     pub fn count_range(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, ReadError> {
         btree::count_range(self.snapshot, &self.state, start, end)
     }
+
+    /// Whether a value stands under a key of this multi-value tree.
+    pub fn contains(&self, key: &[u8], value: &[u8]) -> Result<bool, ReadError> {
+        multi::contains(self.snapshot, &self.state, key, value)
+    }
+
+    /// How many values stand under a key of this multi-value tree, without a look at them.
+    pub fn count_values(&self, key: &[u8]) -> Result<u64, ReadError> {
+        multi::count_values(self.snapshot, &self.state, key)
+    }
+    /// The values of a key of this multi-value tree, to be walked over in both directions.
+    pub fn values(&self, key: &[u8]) -> Result<ValuesCursor<'a, ReadTxn>, ReadError> {
+        ValuesCursor::new(self.snapshot, &self.state, key)
+    }
+
+    /// The keys of this tree, of whatever kind it is.
+    #[must_use]
+    pub fn keys(&self) -> Keys<'a, ReadTxn> {
+        Keys::new(self.snapshot, self.state)
+    }
 }
 
 /// Threads share a snapshot, and take it along.
@@ -206,3 +271,84 @@ const _: () = {
     shared::<ReadTxn>();
     shared::<TreeView<'static>>();
 };
+
+impl Batch {
+    /// Whether there is a tree of this name.
+    pub fn tree_exists(&self, tree: &str) -> Result<bool, BatchError> {
+        Ok(self.trees.look(&self.pages, tree)?.is_some())
+    }
+
+    /// What there is to know of a tree as it is now; `None` if there is none of this name.
+    pub fn tree_info(&self, tree: &str) -> Result<Option<TreeInfo>, BatchError> {
+        Ok(self.trees.look(&self.pages, tree)?.map(|state| TreeInfo::new(tree.to_owned(), &state)))
+    }
+
+    /// All trees as they are now, by name.
+    pub fn list_trees(&self) -> Result<Vec<TreeInfo>, BatchError> {
+        let trees = self.trees.list(&self.pages)?;
+        Ok(trees.into_iter().map(|(name, state)| TreeInfo::new(name, &state)).collect())
+    }
+
+    /// The entry of a key, as the transactions so far left it. `None` also if there is no such tree.
+    pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, BatchError> {
+        match self.trees.look(&self.pages, tree)? {
+            Some(state) => Ok(btree::get(&self.pages, &state, key)?),
+            None => Ok(None),
+        }
+    }
+
+    /// A cursor over a tree; `None` if there is none of this name.
+    pub fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, BatchPages>>, BatchError> {
+        Ok(self.trees.look(&self.pages, tree)?.map(|state| Cursor::new(&self.pages, state)))
+    }
+
+    /// The entries of a tree between two bounds, as the transactions so far left them; `None` if there is no such tree.
+    pub fn range(
+        &self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<Option<Range<'_, BatchPages>>, BatchError> {
+        Ok(self.trees.look(&self.pages, tree)?.map(|state| Range::new(&self.pages, state, start, end)))
+    }
+
+    /// The entries of a tree whose keys begin with `prefix`; `None` if there is no such tree.
+    pub fn prefix(&self, tree: &str, prefix: &[u8]) -> Result<Option<Range<'_, BatchPages>>, BatchError> {
+        Ok(self.trees.look(&self.pages, tree)?.map(|state| Range::with_prefix(&self.pages, state, prefix)))
+    }
+
+    /// How many entries of a tree lie between two bounds. Looks at no entry but at both ends of the range.
+    pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
+        let state = self.trees.look(&self.pages, tree)?.ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
+        Ok(btree::count_range(&self.pages, &state, start, end)?)
+    }
+
+    /// Whether a value stands under a key, as the transactions so far left it. `false` also if there is no such tree.
+    pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, BatchError> {
+        match self.trees.look(&self.pages, tree)? {
+            Some(state) => Ok(multi::contains(&self.pages, &state, key, value)?),
+            None => Ok(false),
+        }
+    }
+
+    /// How many values stand under a key, without a look at them. 0 also if there is no such tree.
+    pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, BatchError> {
+        match self.trees.look(&self.pages, tree)? {
+            Some(state) => Ok(multi::count_values(&self.pages, &state, key)?),
+            None => Ok(0),
+        }
+    }
+
+    /// The values of a key, as the transactions so far left them; none also if there is no such tree.
+    pub fn values(&self, tree: &str, key: &[u8]) -> Result<ValuesCursor<'_, BatchPages>, BatchError> {
+        match self.trees.look(&self.pages, tree)? {
+            Some(state) => Ok(ValuesCursor::new(&self.pages, &state, key)?),
+            None => Ok(ValuesCursor::nothing()),
+        }
+    }
+
+    /// The keys of a tree of either kind; `None` if there is no tree of this name.
+    pub fn keys(&self, tree: &str) -> Result<Option<Keys<'_, BatchPages>>, BatchError> {
+        Ok(self.trees.look(&self.pages, tree)?.map(|state| Keys::new(&self.pages, state)))
+    }
+}

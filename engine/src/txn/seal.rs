@@ -1,4 +1,29 @@
 //! Ending a batch: its changed pages become a record, and staged versions.
+//!
+//! Giving the file's end back while batches go on: what stands there is moved into free pages below, a little with each
+//! batch.
+//!
+//! Free pages at the end of the file are cut off with every batch; a single page in use behind a thousand free ones keeps
+//! them. No pass over the file ever tidies that up while others wait. Instead, as long as the file has more free pages
+//! than a thirty-second of those in use (and [`FREE_PAGES`]), each batch also walks on over a few leaves of the trees, and
+//! moves what it finds beyond the place where the file could end:
+//!
+//! - *Only a record changes pages.* The moves are changes of the batch like any other, in its record, by the leader alone:
+//!   the new place is a full image, the branch above gets a diff, the old place is freed. Followers, readers, crashes and
+//!   backups meet nothing new. Where the walk stands is in the leader's memory, and nowhere else: after a restart, or a
+//!   change of leader, it begins anew, which costs time and nothing else.
+//! - *Bounded.* A batch walks over as many leaves (those of trees of values among them) as it changed pages, and [`LEAVES`]; it may move a quarter of as many,
+//!   and one. What it does not use is kept for a long run, up to [`MAX_CREDIT`] pages. It never takes room in the record
+//!   that the batch's own changes may need.
+//! - *It ends.* Allocation takes the lowest place, so what was moved is not moved again before the file shrinks or grows.
+//!   One walk over all trees moves everything there is to move; with the last page beyond it goes the end of the file.
+//! - *It harms nobody.* If a page that the walk reads is damaged, what it did is rolled back, and it is given up until
+//!   the database is opened again; the batch is sealed as if it had not been.
+//!
+//! What limits it: a place for a long run must exist below, so runs of hundreds of pages in a file full of small holes
+//! stay; and a database that nobody writes to keeps its length.
+//!
+//! Which bytes of a page a batch set.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -7,9 +32,9 @@ use std::sync::Arc;
 
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
 
-use super::batch::{Batch, Pending, PendingValue};
-use super::diff;
+use super::batch::Batch;
 use super::error::BatchError;
+use super::operations::{Pending, PendingValue};
 use crate::journal::frame::Payload;
 use crate::store::ops::{self, OperationKind, ValueRef};
 use crate::store::record::{
@@ -17,7 +42,8 @@ use crate::store::record::{
 };
 use crate::store::versions::{Image, PageHasher};
 use crate::store::{BatchId, StagedBatch};
-use crate::tree::btree::{self, PageSource, TreeState, ValueLocation};
+use crate::tree::alloc::Compaction;
+use crate::tree::btree::{self, Cursor, PageSource, SettleLimits, SettlePlace, TreeState, ValueLocation};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
 
 /// A batch that has ended: what to propose.
@@ -216,7 +242,7 @@ impl Batch {
             plan.full.push(number);
             return Ok(());
         }
-        let ranges = diff::set_bytes(&*self.pages.copies.base_of_dirty(number)?, &page, &mut must);
+        let ranges = set_bytes(&*self.pages.copies.base_of_dirty(number)?, &page, &mut must);
         let size: usize = ranges.iter().map(|range| range.len() + RANGE_HEADER_BYTES).sum();
         if ranges.is_empty() {
             self.pages.copies.dirty.remove(&number);
@@ -358,6 +384,76 @@ impl Batch {
         drop(exclusive);
         Staged { batch, payload, first_txn, last_txn, builds_on }
     }
+
+    /// Moves some pages from the end of the file, if it has too many free ones.
+    pub(super) fn compact(&mut self) {
+        let store = self.store.clone();
+        let mut walk = store.compaction.lock();
+        let in_use = self.pages.page_count - self.pages.allocator.free_pages();
+        let end = in_use + in_use / 32 + FREE_PAGES;
+        let room = self.record_limit.saturating_sub(self.record_bytes_bound()) / RECORD_BYTES_PER_MOVE;
+        if walk.given_up || self.pages.page_count <= end || room == 0 {
+            return;
+        }
+        let changed = self.pages.copies.dirty.len();
+        walk.credit = (walk.credit + 1 + changed as u32 / 4).min(MAX_CREDIT);
+        let room = u32::try_from(room).unwrap_or(u32::MAX);
+        let mark = self.pages.mark();
+        let trees = self.trees.clone();
+        match self.walk_on(&mut walk, PageNumber(end), LEAVES + changed, room) {
+            Ok(()) => {}
+            Err(error) => {
+                self.pages.roll_back_to(&mark);
+                self.trees = trees;
+                // The batch frees as much as one may: the next one has room again.
+                if !matches!(error, BatchError::TooManyPages(_)) {
+                    tracing::warn!(%error, "pages are not moved from the end of the file any more");
+                    walk.given_up = true;
+                }
+            }
+        }
+        self.pages.forget_marks();
+    }
+
+    /// Walks over `leaves` leaves, or to the end of the last tree.
+    fn walk_on(&mut self, walk: &mut Compaction, end: PageNumber, leaves: usize, room: u32) -> Result<(), BatchError> {
+        let mut room = room;
+        for _ in 0..leaves {
+            let limits = SettleLimits { end, pages: walk.credit.min(room), longest_run: MAX_CREDIT.min(room) };
+            let settled = if walk.tree.is_empty() {
+                btree::settle_leaf(&mut self.pages, &mut self.trees.root, &walk.place, &limits)?
+            } else if let Some(state) = self.trees.open(&self.pages, &walk.tree)? {
+                btree::settle_leaf(&mut self.pages, state, &walk.place, &limits)?
+            } else {
+                btree::Settled { moved: 0, done: true, next: None }
+            };
+            walk.credit -= settled.moved;
+            room -= settled.moved;
+            if !settled.done {
+                return Ok(());
+            }
+            match settled.next {
+                Some(place) => walk.place = place,
+                None => {
+                    let Some(next) = self.tree_behind(&walk.tree)? else {
+                        (walk.tree, walk.place) = Default::default();
+                        return Ok(());
+                    };
+                    walk.tree = next;
+                    walk.place = SettlePlace::default();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The name of the next tree of those that the tree of trees knows.
+    fn tree_behind(&self, name: &str) -> Result<Option<String>, BatchError> {
+        let mut cursor = Cursor::new(&self.pages, self.trees.root);
+        let behind = [name.as_bytes(), &[0]].concat();
+        let there = if name.is_empty() { cursor.first()? } else { cursor.seek(&behind)? };
+        Ok(there.then(|| String::from_utf8_lossy(cursor.key()).into_owned()))
+    }
 }
 
 // `PageSource` is used through the batch's pages.
@@ -365,3 +461,98 @@ const _: fn() = || {
     fn is_source<T: PageSource>() {}
     is_source::<Batch>();
 };
+
+/// So many free pages are never too many.
+const FREE_PAGES: u32 = 4;
+/// So many leaves a batch walks over, whatever it changed.
+const LEAVES: usize = 4;
+/// The most pages that may be saved up to be moved by one batch.
+const MAX_CREDIT: u32 = 1200;
+/// What moving a page may take in the record, in bytes: its new place, and diffs of what points to it and of two bitmaps.
+const RECORD_BYTES_PER_MOVE: usize = 4 * (PAGE_BYTES + 512);
+
+/// Two changed places closer than this become one range: a range costs four bytes of header.
+const JOIN_BYTES: usize = 8;
+
+/// The ranges in which `new` differs from `old`, ascending, never overlapping, and covering each of `must` whole.
+/// Adjacent ranges are joined.
+#[must_use]
+pub fn set_bytes(old: &Page, new: &Page, must: &mut Vec<Range<usize>>) -> Vec<Range<usize>> {
+    let mut ranges = differing(old.bytes(), new.bytes());
+    if must.is_empty() {
+        return ranges;
+    }
+    ranges.append(must);
+    ranges.sort_unstable_by_key(|range| range.start);
+    let mut joined: Vec<Range<usize>> = Vec::with_capacity(ranges.len());
+    for range in ranges {
+        match joined.last_mut() {
+            Some(last) if range.start <= last.end + JOIN_BYTES => last.end = last.end.max(range.end),
+            _ => joined.push(range),
+        }
+    }
+    joined
+}
+
+fn differing(old: &[u8; PAGE_BYTES], new: &[u8; PAGE_BYTES]) -> Vec<Range<usize>> {
+    const WORD: usize = 32;
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    // Of a fixed size, they are compared in registers.
+    let ((old_words, []), (new_words, [])) = (old.as_chunks::<WORD>(), new.as_chunks::<WORD>()) else {
+        unreachable!("a page is whole words");
+    };
+    for (place, (old, new)) in old_words.iter().zip(new_words).enumerate() {
+        if old == new {
+            continue;
+        }
+        for offset in 0..WORD {
+            if old[offset] == new[offset] {
+                continue;
+            }
+            let at = place * WORD + offset;
+            match ranges.last_mut() {
+                Some(last) if at <= last.end + JOIN_BYTES => last.end = at + 1,
+                _ => ranges.push(at..at + 1),
+            }
+        }
+    }
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_diff_makes_the_new_page_of_any_mixture(
+            edits in prop::collection::vec((0..PAGE_BYTES, any::<u8>()), 0..200),
+            must in prop::collection::vec((0..PAGE_BYTES - 100, 1..100usize), 0..5),
+            torn in any::<u64>(),
+        ) {
+            let old = Page::zeroed();
+            let mut new = old.clone();
+            for (place, byte) in &edits {
+                new.bytes_mut()[*place] = *byte;
+            }
+            let must: Vec<_> = must.into_iter().map(|(start, length)| start..start + length).collect();
+            let ranges = set_bytes(&old, &new, &mut must.clone());
+            prop_assert!(ranges.windows(2).all(|pair| pair[0].end < pair[1].start));
+            prop_assert!(must.iter().all(|m| ranges.iter().any(|r| r.start <= m.start && m.end <= r.end)));
+            // Any mixture of old and new sectors, as a torn write leaves them.
+            let mut mixed = old.clone();
+            for sector in 0..16 {
+                if torn >> sector & 1 == 1 {
+                    let place = sector * 512..(sector + 1) * 512;
+                    mixed.bytes_mut()[place.clone()].copy_from_slice(&new.bytes()[place]);
+                }
+            }
+            for range in ranges {
+                mixed.bytes_mut()[range.clone()].copy_from_slice(&new.bytes()[range]);
+            }
+            prop_assert!(mixed == new);
+        }
+    }
+}

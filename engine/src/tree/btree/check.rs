@@ -3,13 +3,12 @@
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
-
 use super::multi::check_bare;
 use super::multi::payload::{Values, list_fits};
 use super::node::{Damage, LeafCell, Node, Payload, head_of, overflows};
 use super::overflow::run_pages;
 use super::{MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState};
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
 /// Who is told what a check meets.
 pub(crate) trait TreeVisitor {

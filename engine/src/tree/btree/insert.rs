@@ -1,17 +1,24 @@
 //! Putting an entry.
+//!
+//! Putting keys in their order: at the right edge of a tree, without a search.
+//!
+//! Making two pages of one that has no room for a cell.
+//!
+//! The left page keeps its number, and its cells keep their places: only the slots of what moved go. The right page is
+//! new, and packed. At the right edge of the tree the left page stays full, so that loading in key order fills pages;
+//! elsewhere the bytes are divided as [`super::SplitPolicy`] says.
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::edge::Edge;
-use super::node::{MAX_INLINE_CELL_BYTES, Node, Payload, overflows};
-use super::node_mut::{self, Cell};
-use super::overflow::{fill_run, reserve_run, reuse_run, run_pages, write_run};
-use super::owned::{Holding, Owned};
-use super::range::take_off;
+use super::node::{
+    self, BODY_BYTES, Cell, Damage, MAX_INLINE_CELL_BYTES, Node, Payload, SLOT_BYTES, overflows, separator,
+};
+use super::overflow::{Holding, Owned, fill_run, reserve_run, reuse_run, run_pages, write_run};
 use super::rebalance::{Reach, make_room, rebalance};
-use super::search::{Path, Step, descend};
-use super::split::{Split, split};
+use super::remove::take_off;
+use super::search::{Path, Step, checked_height, descend};
 use super::{MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, check_entry, damaged};
+use crate::tree::page::Page;
 
 /// A value to be put.
 #[derive(Clone, Copy)]
@@ -162,7 +169,7 @@ pub(super) fn put_new_cell<S: PageStore + ?Sized>(
         return put_in_leaf(store, tree, path.steps(), path.leaf().slot, cell, path.rightmost);
     }
     let root = new_page(store, tree, 0)?;
-    change(store, root, |page| node_mut::append(page, cell))?;
+    change(store, root, |page| node::append(page, cell))?;
     (tree.root, tree.height) = (Some(root), 1);
     Ok(())
 }
@@ -177,8 +184,8 @@ pub(super) fn replace_cell<S: PageStore + ?Sized>(
     let leaf = path.leaf();
     let slot = usize::from(leaf.slot);
     let used_before = used_bytes(&*store, leaf.page)?;
-    if !change(store, leaf.page, |page| node_mut::replace(page, slot, cell))? {
-        change(store, leaf.page, |page| node_mut::remove(page, slot..slot + 1))?;
+    if !change(store, leaf.page, |page| node::replace(page, slot, cell))? {
+        change(store, leaf.page, |page| node::remove(page, slot..slot + 1))?;
         return put_in_leaf(store, tree, path.steps(), leaf.slot, cell, false);
     }
     if used_bytes(&*store, leaf.page)? < used_before {
@@ -203,7 +210,7 @@ fn put_in_leaf<S: PageStore + ?Sized>(
     rightmost: bool,
 ) -> Result<(), ReadError> {
     let leaf = path.last().expect("a tree with a root has a path").page;
-    if change(store, leaf, |page| node_mut::insert(page, usize::from(slot), cell))? {
+    if change(store, leaf, |page| node::insert(page, usize::from(slot), cell))? {
         return Ok(());
     }
     if rightmost || !make_room(store, path)? {
@@ -232,7 +239,7 @@ pub(super) fn new_page<S: PageStore + ?Sized>(
 ) -> Result<PageNumber, ReadError> {
     let number = store.allocate(1)?;
     tree.pages += 1;
-    node_mut::format(store.page_mut(number)?, level);
+    node::format(store.page_mut(number)?, level);
     Ok(number)
 }
 
@@ -305,7 +312,7 @@ fn put<S: PageStore + ?Sized>(
     let (last, above) = path.split_last().expect("a tree with a root has a path");
     let (number, slot) = (last.page, usize::from(slot));
     let level = tree.height - u8::try_from(path.len()).expect("at most 32 levels");
-    if change(store, number, |page| node_mut::insert(page, slot, cell))? {
+    if change(store, number, |page| node::insert(page, slot, cell))? {
         return Ok(());
     }
     let Split { separator, right } = split(store, tree, number, level, slot, cell, rightmost)?;
@@ -315,12 +322,191 @@ fn put<S: PageStore + ?Sized>(
             assert!(usize::from(tree.height) < MAX_HEIGHT, "a tree of {MAX_HEIGHT} levels cannot grow");
             let root = new_page(store, tree, tree.height)?;
             change(store, root, |page| {
-                node_mut::append(page, &Cell::branch(&[], number))?;
-                node_mut::append(page, &Cell::branch(&separator, right))
+                node::append(page, &Cell::branch(&[], number))?;
+                node::append(page, &Cell::branch(&separator, right))
             })?;
             tree.root = Some(root);
             tree.height += 1;
             Ok(())
         }
     }
+}
+
+/// The last leaf of a tree, if it is known. It is known until the tree is changed by whoever does not mind it.
+#[derive(Clone, Copy, Default)]
+pub struct Edge(Option<PageNumber>);
+
+impl Edge {
+    /// Forgets it.
+    pub(super) fn forget(&mut self) {
+        self.0 = None;
+    }
+
+    /// Finds it.
+    pub(super) fn find<S: PageStore + ?Sized>(&mut self, store: &S, tree: &TreeState) -> Result<(), ReadError> {
+        let Some(mut number) = tree.root else { return Ok(()) };
+        for _ in 1..checked_height(store, number, tree)? {
+            let page = store.page(number)?;
+            let last = |node: Node<'_>| node.child(node.count().checked_sub(1).ok_or(Damage("a page without cells"))?);
+            number = Node::branch(&page).and_then(last).map_err(|damage| damaged(store, number, damage))?;
+        }
+        self.0 = Some(number);
+        Ok(())
+    }
+}
+
+/// What [`append`] came to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Appended {
+    /// The entry is there, at this place.
+    Done(Step),
+    /// It is not, but its key is above all others of the tree.
+    NoRoom,
+    /// Nothing is known of it.
+    NotAtEdge,
+}
+
+/// Puts an entry whose key is above all others of the tree, if that is known of it, its value goes into a leaf, and the
+/// last one has room. Otherwise nothing changes, and the entry is [`insert`](super::insert)'s.
+///
+/// # Panics
+/// When key or value are not within their limits: see [`check_entry`]. When the tree is not a plain one.
+pub fn append<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    edge: &Edge,
+    key: &[u8],
+    value: &[u8],
+    version: TxnId,
+) -> Result<Appended, ReadError> {
+    if let Err(error) = check_entry(key, value.len()) {
+        panic!("{error}");
+    }
+    assert!(tree.kind == TreeKind::Plain, "a value is put into a plain tree");
+    let Some(leaf) = edge.0 else { return Ok(Appended::NotAtEdge) };
+    let page = store.page(leaf)?;
+    let place = |node: Node<'_>| {
+        let count = node.count();
+        let above = count > 0 && node.key(count - 1)? < key;
+        Ok(above.then_some(count))
+    };
+    let place = Node::leaf(&page).and_then(place).map_err(|damage| damaged(&*store, leaf, damage))?;
+    drop(page);
+    let Some(slot) = place else { return Ok(Appended::NotAtEdge) };
+    if overflows(key.len(), value.len()) {
+        return Ok(Appended::NoRoom);
+    }
+    let cell = Cell::leaf(key, version, Payload::Inline(value));
+    if !change(store, leaf, |page| node::insert(page, slot, &cell))? {
+        return Ok(Appended::NoRoom);
+    }
+    store.note_mutation();
+    tree.entries += 1;
+    Ok(Appended::Done(Step { page: leaf, slot: slot as u16 }))
+}
+
+/// What a split gives to the branch above.
+pub(super) struct Split {
+    /// Everything in the right page is at or above it, and everything in the left page below it.
+    pub(super) separator: Vec<u8>,
+    /// The new page.
+    pub(super) right: PageNumber,
+}
+
+/// Where the cells go, the new one counted among them.
+struct Plan {
+    /// How many cells the left page has in the end.
+    left: usize,
+    separator: Vec<u8>,
+}
+
+/// Splits a page and puts `cell` before `slot` of it, into whichever half that is.
+pub(super) fn split<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    number: PageNumber,
+    level: u8,
+    slot: usize,
+    cell: &Cell<'_>,
+    rightmost: bool,
+) -> Result<Split, ReadError> {
+    if level == 0 && rightmost {
+        let leaf = store.page(number)?;
+        let separator = beyond_all(&leaf, slot, cell).map_err(|damage| damaged(&*store, number, damage))?;
+        drop(leaf);
+        if let Some(separator) = separator {
+            let right = new_page(store, tree, level)?;
+            change(store, right, |page| node::append(page, cell))?;
+            return Ok(Split { separator, right });
+        }
+    }
+    let old: Page = (*store.page(number)?).clone();
+    let percent = usize::from(store.split_policy().percent);
+    let node = Node::at_level(&old, level).map_err(|damage| damaged(store, number, damage))?;
+    let plan = plan(&node, slot, cell, rightmost, percent).map_err(|damage| damaged(store, number, damage))?;
+
+    let right = new_page(store, tree, level)?;
+    change(store, right, |page| {
+        for index in plan.left..=node.count() {
+            let moved = if index == slot { *cell } else { Cell::copied(node.cell(old_slot(index, slot))?) };
+            if level > 0 && index == plan.left {
+                let child = if index == slot { cell.child() } else { node.child(old_slot(index, slot))? };
+                node::append(page, &Cell::branch(&[], child))?;
+            } else {
+                node::append(page, &moved)?;
+            }
+        }
+        Ok(())
+    })?;
+    change(store, number, |page| {
+        let stays = plan.left - usize::from(slot < plan.left);
+        node::remove(page, stays..node.count())?;
+        if slot < plan.left { node::insert_fitting(page, slot, cell) } else { Ok(()) }
+    })?;
+    Ok(Split { separator: plan.separator, right })
+}
+
+/// What separates the leaf from a cell that comes behind all of it; `None` if the cell does not.
+fn beyond_all(leaf: &Page, slot: usize, cell: &Cell<'_>) -> Result<Option<Vec<u8>>, Damage> {
+    let node = Node::leaf(leaf)?;
+    let Some(last) = slot.checked_sub(1).filter(|_| slot == node.count()) else { return Ok(None) };
+    Ok(Some(separator(node.key(last)?, cell.key()).to_vec()))
+}
+
+/// Where a cell stands in the old page, by its place among all cells, the new one at `new` among them.
+fn old_slot(index: usize, new: usize) -> usize {
+    if index < new { index } else { index - 1 }
+}
+
+fn plan(node: &Node<'_>, slot: usize, cell: &Cell<'_>, rightmost: bool, percent: usize) -> Result<Plan, Damage> {
+    let total_cells = node.count() + 1;
+    let least = if node.is_leaf() { 1 } else { 2 };
+    if total_cells < 2 * least {
+        return Err(Damage("too few cells to split, yet no room"));
+    }
+    let size = |index: usize| -> Result<usize, Damage> {
+        let bytes = if index == slot { cell.len() } else { node.cell_bytes(old_slot(index, slot))? };
+        Ok(bytes + SLOT_BYTES)
+    };
+    let left = if rightmost && slot == node.count() {
+        total_cells - least
+    } else {
+        let mut total_bytes = 0;
+        for index in 0..total_cells {
+            total_bytes += size(index)?;
+        }
+        let target = total_bytes * percent / 100;
+        let (mut best, mut best_distance, mut bytes) = (None, usize::MAX, 0);
+        for index in 0..total_cells - least {
+            bytes += size(index)?;
+            let fits = bytes <= BODY_BYTES && total_bytes - bytes <= BODY_BYTES;
+            if fits && index + 1 >= least && bytes.abs_diff(target) < best_distance {
+                (best, best_distance) = (Some(index + 1), bytes.abs_diff(target));
+            }
+        }
+        best.ok_or(Damage("cells longer than cells can be"))?
+    };
+    let key = |index: usize| if index == slot { Ok(cell.key()) } else { node.key(old_slot(index, slot)) };
+    let separator = if node.is_leaf() { separator(key(left - 1)?, key(left)?) } else { key(left)? };
+    Ok(Plan { left, separator: separator.to_vec() })
 }

@@ -33,30 +33,20 @@
 //!
 //! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).
 
-mod ahead;
-mod bounded;
 mod check;
-mod count;
 mod cursor;
-mod edge;
 mod insert;
 pub mod multi;
 pub(crate) mod node;
-pub(crate) mod node_mut;
 pub(crate) mod overflow;
-mod owned;
-mod part;
 mod range;
 mod rebalance;
 mod remove;
 mod search;
 mod settle;
-mod split;
 mod state;
 mod value;
 
-#[cfg(test)]
-mod bounded_test;
 #[cfg(test)]
 mod churn_test;
 #[cfg(test)]
@@ -70,6 +60,8 @@ mod model_test;
 #[cfg(test)]
 mod node_test;
 #[cfg(test)]
+mod range_test;
+#[cfg(test)]
 mod shape_test;
 #[cfg(test)]
 pub(crate) mod test_store;
@@ -78,15 +70,13 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use bounded::{Range, prefix_end};
 pub(crate) use check::{TreeVisitor, check_tree};
-pub use count::count_range;
 pub use cursor::Cursor;
-pub use edge::{Appended, Edge, append};
-pub use insert::{Put, insert, insert_minding, reserve};
-pub use part::{RangePart, first_part};
-pub use range::{destroy, remove_range};
-pub use remove::remove;
+pub use insert::{Appended, Edge, Put, append, insert, insert_minding, reserve};
+#[cfg(test)]
+pub(crate) use node as node_mut;
+pub use range::{Range, RangePart, count_range, first_part, prefix_end};
+pub use remove::{destroy, remove, remove_range};
 pub use search::{Step, ValueLocation, get, locate, locate_at};
 pub use settle::{SettleLimits, SettlePlace, Settled, key_behind_leaf, settle_leaf};
 pub use state::{TreeKind, TreeState};

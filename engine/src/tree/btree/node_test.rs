@@ -2,8 +2,8 @@
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
+use super::node::{self, Cell};
 use super::node::{Node, Payload, separator};
-use super::node_mut::{self, Cell};
 use super::test_store::TestStore;
 use super::{PageSource, TreeState, insert, remove};
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -32,9 +32,9 @@ fn golden_leaf() {
 #[test]
 fn golden_branch() {
     let mut page = Page::zeroed();
-    node_mut::format(&mut page, 1);
-    node_mut::append(&mut page, &Cell::branch(&[], PageNumber(5))).unwrap();
-    node_mut::append(&mut page, &Cell::branch(b"m", PageNumber(0x0102_0304))).unwrap();
+    node::format(&mut page, 1);
+    node::append(&mut page, &Cell::branch(&[], PageNumber(5))).unwrap();
+    node::append(&mut page, &Cell::branch(b"m", PageNumber(0x0102_0304))).unwrap();
     let mut golden = [0; PAGE_BYTES];
     golden[8] = 4;
     golden[10..28].copy_from_slice(b"\x02\0\xf3\x1f\0\0\xfa\x1f\0\0\0\0\xf3\x1fm\0\0\0");
@@ -63,9 +63,9 @@ fn a_cell_that_goes_leaves_its_bytes() {
 
 fn filled() -> Box<Page> {
     let mut page = Page::zeroed();
-    node_mut::format(&mut page, 0);
+    node::format(&mut page, 0);
     for key in [b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"h"] {
-        node_mut::append(&mut page, &Cell::leaf(key, TxnId(1), Payload::Inline(&[b'x'; 1000]))).unwrap();
+        node::append(&mut page, &Cell::leaf(key, TxnId(1), Payload::Inline(&[b'x'; 1000]))).unwrap();
     }
     page
 }
@@ -79,10 +79,10 @@ fn keys(page: &Page) -> Vec<u8> {
 fn compaction_keeps_what_stands_right() {
     let mut page = filled();
     let cell = Cell::leaf(b"i", TxnId(1), Payload::Inline(&[b'x'; 1024]));
-    assert!(!node_mut::insert(&mut page, 8, &cell).unwrap(), "no room");
-    node_mut::remove(&mut page, 4..5).unwrap();
+    assert!(!node::insert(&mut page, 8, &cell).unwrap(), "no room");
+    node::remove(&mut page, 4..5).unwrap();
     let before = page.clone();
-    assert!(node_mut::insert(&mut page, 7, &cell).unwrap());
+    assert!(node::insert(&mut page, 7, &cell).unwrap());
     assert_eq!(keys(&page), b"abcdfghi");
     assert_eq!(Node::leaf(&page).unwrap().dead_bytes(), 0);
     // The first four stood right.
@@ -92,10 +92,10 @@ fn compaction_keeps_what_stands_right() {
 #[test]
 fn a_hole_is_filled_before_anything_moves() {
     let mut page = filled();
-    node_mut::remove(&mut page, 4..5).unwrap();
-    node_mut::remove(&mut page, 2..3).unwrap();
+    node::remove(&mut page, 4..5).unwrap();
+    node::remove(&mut page, 2..3).unwrap();
     let before = page.clone();
-    assert!(node_mut::insert(&mut page, 0, &Cell::leaf(b"A", TxnId(1), Payload::Inline(&[b'y'; 990]))).unwrap());
+    assert!(node::insert(&mut page, 0, &Cell::leaf(b"A", TxnId(1), Payload::Inline(&[b'y'; 990]))).unwrap());
     assert_eq!(keys(&page), b"Aabdfgh");
     assert_eq!(Node::leaf(&page).unwrap().dead_bytes(), 1013 + 10);
     let changed = (58..PAGE_BYTES).filter(|at| page.bytes()[*at] != before.bytes()[*at]).count();
@@ -120,12 +120,12 @@ fn heads_never_decide_more_than_they_know() {
         b"b",
     ];
     let (mut leaf, mut branch) = (Page::zeroed(), Page::zeroed());
-    node_mut::format(&mut leaf, 0);
-    node_mut::format(&mut branch, 1);
-    node_mut::append(&mut branch, &Cell::branch(&[], PageNumber(100))).unwrap();
+    node::format(&mut leaf, 0);
+    node::format(&mut branch, 1);
+    node::append(&mut branch, &Cell::branch(&[], PageNumber(100))).unwrap();
     for (child, key) in (0..).zip(sorted).step_by(2) {
-        node_mut::append(&mut leaf, &Cell::leaf(key, TxnId(1), Payload::Inline(b"v"))).unwrap();
-        node_mut::append(&mut branch, &Cell::branch(key, PageNumber(child))).unwrap();
+        node::append(&mut leaf, &Cell::leaf(key, TxnId(1), Payload::Inline(b"v"))).unwrap();
+        node::append(&mut branch, &Cell::branch(key, PageNumber(child))).unwrap();
     }
     let (leaf, branch) = (Node::leaf(&leaf).unwrap(), Node::branch(&branch).unwrap());
     for (index, key) in sorted.iter().enumerate() {
@@ -139,12 +139,12 @@ fn heads_never_decide_more_than_they_know() {
 #[test]
 fn a_key_that_changes_in_its_place_changes_its_head() {
     let mut page = Page::zeroed();
-    node_mut::format(&mut page, 1);
+    node::format(&mut page, 1);
     for (child, key) in (1..).zip([b"" as &[u8], b"ccc", b"eee", b"ggg"]) {
-        node_mut::append(&mut page, &Cell::branch(key, PageNumber(child))).unwrap();
+        node::append(&mut page, &Cell::branch(key, PageNumber(child))).unwrap();
     }
-    assert!(node_mut::replace(&mut page, 2, &Cell::branch(b"f", PageNumber(9))).unwrap());
-    node_mut::remove_children(&mut page, 0..1).unwrap();
+    assert!(node::replace(&mut page, 2, &Cell::branch(b"f", PageNumber(9))).unwrap());
+    node::remove_children(&mut page, 0..1).unwrap();
     let node = Node::branch(&page).unwrap();
     assert_eq!((0..3).map(|slot| node.head(slot)).collect::<Vec<_>>(), [*b"\0\0\0\0", *b"f\0\0\0", *b"ggg\0"]);
     assert_eq!((node.child_slot(b"eee"), node.child_slot(b"f")), (Ok(0), Ok(1)));

@@ -1,263 +1,355 @@
-//! Taking out many entries at once.
+//! A part of a tree, walked in both directions.
 //!
-//! Only the two paths to the ends of the range are changed. Subtrees that lie wholly inside it are freed: their pages
-//! are read to find what else they hold, and not written. The two paths are rebalanced once, at the end.
+//! Counting the entries of a range without looking at them.
+//!
+//! Only the leaves at the two ends are searched. A leaf that lies wholly inside is asked how many slots it has, and a
+//! branch above such leaves for its children; no cell of a leaf is read. Of a whole tree the
+//! state says how many entries there are.
+//!
+//! How far the first part of a range goes, where the range is to be taken out in parts.
+//!
+//! A part is bounded by its keys and by the pages that it frees: one key may own a thousand pages. Leaves are read up to the
+//! end of the part and no further, so finding the end costs what taking out the part costs, however long the range is.
 
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 
-use calamus_disk::ids::PageNumber;
+use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::insert::change;
+use super::cursor::Standing;
 use super::node::{Damage, Node};
-use super::node_mut;
-use super::owned::{Holding, Owned};
-use super::rebalance::{Reach, lower_root, rebalance};
-use super::search::{checked_height, descend};
-use super::{PageStore, ReadError, TreeState, damaged};
+use super::overflow::{Holding, Owned, run_pages};
+use super::search::checked_height;
+use super::{Cursor, PageSource, ReadError, TreeKind, TreeState, Value, damaged};
 
-/// Takes out all entries between two bounds, and returns how many there were.
-pub fn remove_range<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
-    start: Bound<&[u8]>,
-    end: Bound<&[u8]>,
-) -> Result<u64, ReadError> {
-    store.note_mutation();
-    take_range(store, tree, start, end)
+/// The entries between two bounds. As a cursor it is no iterator, since what it shows is borrowed from it:
+/// `while range.next()? { range.key(); range.value(); }`.
+///
+/// It stands nowhere at first: `next` goes to the first entry of the range then, and `previous` to the last. Where it ran
+/// off an end, the way back begins at the entry there.
+pub struct Range<'a, S: PageSource + ?Sized> {
+    cursor: Cursor<'a, S>,
+    start: Bound<Vec<u8>>,
+    end: Bound<Vec<u8>>,
+    standing: Standing,
 }
 
-/// As [`remove_range`], as a part of another operation.
-pub(super) fn take_range<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
+/// Where the keys that begin with `prefix` end; they begin at the prefix itself.
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Bound<Vec<u8>> {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bound::Unbounded };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Bound::Excluded(end)
+}
+
+impl<'a, S: PageSource + ?Sized> Range<'a, S> {
+    /// The entries of a tree between two bounds; none if they are the wrong way round.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(source: &'a S, tree: TreeState, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Self {
+        let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
+        Self { cursor: Cursor::new(source, tree), start, end, standing: Standing::Nowhere }
+    }
+
+    /// The entries of a tree whose keys begin with `prefix`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_prefix(source: &'a S, tree: TreeState, prefix: &[u8]) -> Self {
+        let (start, end) = (Bound::Included(prefix.to_vec()), prefix_end(prefix));
+        Self { cursor: Cursor::new(source, tree), start, end, standing: Standing::Nowhere }
+    }
+
+    /// Goes to the first entry of the range. `false` if there is none.
+    pub fn first(&mut self) -> Result<bool, ReadError> {
+        self.standing = Standing::Nowhere;
+        let there = match &self.start {
+            Bound::Unbounded => self.cursor.first()?,
+            Bound::Included(key) => self.cursor.seek(key)?,
+            Bound::Excluded(key) => self.cursor.seek(key)? && (self.cursor.key() != key || self.cursor.next()?),
+        };
+        Ok(self.stand(there && self.is_before_end(), Standing::BehindLast))
+    }
+
+    /// Goes to the last entry of the range. `false` if there is none.
+    pub fn last(&mut self) -> Result<bool, ReadError> {
+        self.standing = Standing::Nowhere;
+        let there = match &self.end {
+            Bound::Unbounded => self.cursor.last()?,
+            Bound::Included(key) => self.cursor.seek_back(key)?,
+            Bound::Excluded(key) => {
+                self.cursor.seek_back(key)? && (self.cursor.key() != key || self.cursor.previous()?)
+            }
+        };
+        Ok(self.stand(there && self.is_behind_start(), Standing::BeforeFirst))
+    }
+
+    /// Goes to the next entry. `false` if there is none.
+    #[expect(clippy::should_implement_trait, reason = "a range is no iterator: what it shows is borrowed from it")]
+    pub fn next(&mut self) -> Result<bool, ReadError> {
+        match self.standing {
+            Standing::Nowhere | Standing::BeforeFirst => self.first(),
+            Standing::BehindLast => Ok(false),
+            Standing::AtEntry => {
+                self.standing = Standing::Nowhere;
+                let there = self.cursor.next()?;
+                Ok(self.stand(there && self.is_before_end(), Standing::BehindLast))
+            }
+        }
+    }
+
+    /// Goes to the entry before. `false` if there is none.
+    pub fn previous(&mut self) -> Result<bool, ReadError> {
+        match self.standing {
+            Standing::Nowhere | Standing::BehindLast => self.last(),
+            Standing::BeforeFirst => Ok(false),
+            Standing::AtEntry => {
+                self.standing = Standing::Nowhere;
+                let there = self.cursor.previous()?;
+                Ok(self.stand(there && self.is_behind_start(), Standing::BeforeFirst))
+            }
+        }
+    }
+
+    fn stand(&mut self, inside: bool, otherwise: Standing) -> bool {
+        self.standing = if inside { Standing::AtEntry } else { otherwise };
+        inside
+    }
+
+    fn is_before_end(&self) -> bool {
+        match &self.end {
+            Bound::Unbounded => true,
+            Bound::Included(key) => self.cursor.key() <= key.as_slice(),
+            Bound::Excluded(key) => self.cursor.key() < key.as_slice(),
+        }
+    }
+
+    fn is_behind_start(&self) -> bool {
+        match &self.start {
+            Bound::Unbounded => true,
+            Bound::Included(key) => self.cursor.key() >= key.as_slice(),
+            Bound::Excluded(key) => self.cursor.key() > key.as_slice(),
+        }
+    }
+
+    fn current(&self) -> &Cursor<'a, S> {
+        assert!(self.standing == Standing::AtEntry, "the range stands at no entry");
+        &self.cursor
+    }
+
+    /// The current key.
+    ///
+    /// # Panics
+    /// When it stands at no entry.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        self.current().key()
+    }
+
+    /// The current value.
+    ///
+    /// # Panics
+    /// When it stands at no entry.
+    #[must_use]
+    pub fn value(&self) -> Value<'_> {
+        self.current().value()
+    }
+
+    /// The transaction that wrote the current entry.
+    ///
+    /// # Panics
+    /// When it stands at no entry.
+    #[must_use]
+    pub fn version(&self) -> TxnId {
+        self.current().version()
+    }
+}
+
+/// How many entries lie between two bounds; none where they are the wrong way round.
+pub fn count_range<S: PageSource + ?Sized>(
+    source: &S,
+    tree: &TreeState,
     start: Bound<&[u8]>,
     end: Bound<&[u8]>,
 ) -> Result<u64, ReadError> {
     let Some(root) = tree.root else { return Ok(0) };
-    if is_empty(start, end) {
-        return Ok(0);
-    }
-    let before = tree.entries;
-    let level = checked_height(&*store, root, tree)? - 1;
-    if prune(store, tree, root, level, start, end)? {
-        (tree.root, tree.height) = (None, 0);
-        return Ok(before);
-    }
-    if before > tree.entries {
-        // Where a bound is missing, nothing is left on that side.
-        for bound in [start, end] {
-            let (Bound::Included(key) | Bound::Excluded(key)) = bound else { continue };
-            let Some(root) = tree.root else { break };
-            let (path, _) = descend(&*store, root, tree, key)?;
-            rebalance(store, tree, path.steps(), Reach::Root)?;
-        }
-        lower_root(store, tree)?;
-    }
-    Ok(before - tree.entries)
-}
-
-/// Frees all pages of a tree, which is empty then, and of the same kind.
-pub fn destroy<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState) -> Result<(), ReadError> {
-    store.note_mutation();
-    free_tree(store, tree)
-}
-
-/// As [`destroy`], as a part of another operation.
-pub(super) fn free_tree<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState) -> Result<(), ReadError> {
-    if let Some(root) = tree.root {
-        let level = checked_height(&*store, root, tree)? - 1;
-        free_subtree(store, tree, root, level)?;
-        if (tree.entries, tree.pages, tree.values) != (0, 0, 0) {
-            return Err(damaged(&*store, root, Damage("a tree with other counts than its state says")));
-        }
-        *tree = TreeState::empty(tree.kind);
-    }
-    Ok(())
-}
-
-fn is_empty(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
-    match (start, end) {
-        (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
-        (Bound::Included(start), Bound::Included(end)) => start > end,
-        (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => start >= end,
+    let level = checked_height(source, root, tree)? - 1;
+    let below_start = match start {
+        Bound::Unbounded => None,
+        Bound::Included(key) => Some(Edge { key, behind: false }),
+        Bound::Excluded(key) => Some(Edge { key, behind: true }),
+    };
+    let below_end = match end {
+        Bound::Unbounded => None,
+        Bound::Included(key) => Some(Edge { key, behind: true }),
+        Bound::Excluded(key) => Some(Edge { key, behind: false }),
+    };
+    match (below_start, below_end) {
+        (None, None) => Ok(tree.entries),
+        (Some(from), Some(to)) if (from.key, from.behind) >= (to.key, to.behind) => Ok(0),
+        (from, to) => count(source, root, level, from, to),
     }
 }
 
-/// Takes the range out of a subtree. `true` if nothing was left, and its page is freed.
-fn prune<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
+/// A place between entries: before those of `key`, or behind.
+#[derive(Clone, Copy)]
+struct Edge<'k> {
+    key: &'k [u8],
+    behind: bool,
+}
+
+/// The entries of a subtree between two edges.
+fn count<S: PageSource + ?Sized>(
+    source: &S,
     number: PageNumber,
     level: u8,
-    start: Bound<&[u8]>,
-    end: Bound<&[u8]>,
-) -> Result<bool, ReadError> {
-    if (start, end) == (Bound::Unbounded, Bound::Unbounded) {
-        free_subtree(store, tree, number, level)?;
-        return Ok(true);
-    }
-    let (slots, count) = if level == 0 {
-        prune_leaf(store, tree, number, start, end)?
-    } else {
-        prune_branch(store, tree, number, level, start, end)?
-    };
-    if slots.len() == count {
-        store.free(number, 1)?;
-        take_off(store, number, &mut tree.pages, 1)?;
-        return Ok(true);
-    }
-    if !slots.is_empty() {
-        change(store, number, |page| {
-            if level == 0 { node_mut::remove(page, slots) } else { node_mut::remove_children(page, slots) }
-        })?;
-    }
-    Ok(false)
-}
-
-/// Frees what the entries in the range hold. Returns their slots, and how many the leaf has.
-fn prune_leaf<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
-    number: PageNumber,
-    start: Bound<&[u8]>,
-    end: Bound<&[u8]>,
-) -> Result<(Range<usize>, usize), ReadError> {
-    let (slots, count) = {
-        let page = store.page(number)?;
-        let find = |node: Node<'_>| {
-            let at = |key: &[u8], behind: bool| {
-                Ok(match node.find(key)? {
-                    Ok(slot) => slot + usize::from(behind),
-                    Err(slot) => slot,
-                })
-            };
-            let from = match start {
-                Bound::Unbounded => 0,
-                Bound::Included(key) => at(key, false)?,
-                Bound::Excluded(key) => at(key, true)?,
-            };
-            let to = match end {
-                Bound::Unbounded => node.count(),
-                Bound::Included(key) => at(key, true)?,
-                Bound::Excluded(key) => at(key, false)?,
-            };
-            Ok((from..to.max(from), node.count()))
-        };
-        Node::leaf(&page).and_then(find).map_err(|damage| damaged(&*store, number, damage))?
-    };
-    free_held(store, tree, number, slots.clone())?;
-    Ok((slots, count))
-}
-
-/// Prunes the children at both ends of the range, and frees those between. Returns the slots of the children that are
-/// gone, and how many the branch has.
-fn prune_branch<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
-    number: PageNumber,
-    level: u8,
-    start: Bound<&[u8]>,
-    end: Bound<&[u8]>,
-) -> Result<(Range<usize>, usize), ReadError> {
-    let (first, last, count) = {
-        let page = store.page(number)?;
-        let find = |node: Node<'_>| {
-            if node.count() == 0 {
-                return Err(Damage("a branch without children"));
-            }
-            let slot_of = |bound: Bound<&[u8]>, edge: usize| match bound {
-                Bound::Unbounded => Ok(edge),
-                Bound::Included(key) | Bound::Excluded(key) => node.child_slot(key),
-            };
-            Ok((slot_of(start, 0)?, slot_of(end, node.count() - 1)?, node.count()))
-        };
-        Node::branch(&page).and_then(find).map_err(|damage| damaged(&*store, number, damage))?
-    };
-    if first > last {
-        return Err(damaged(&*store, number, Damage("keys out of order")));
-    }
-    if first == last {
-        let child = child(store, number, first)?;
-        let gone = prune(store, tree, child, level - 1, start, end)?;
-        return Ok((first..first + usize::from(gone), count));
-    }
-    let low = child(store, number, first)?;
-    let low_gone = prune(store, tree, low, level - 1, start, Bound::Unbounded)?;
-    for slot in first + 1..last {
-        let inside = child(store, number, slot)?;
-        free_subtree(store, tree, inside, level - 1)?;
-    }
-    let high = child(store, number, last)?;
-    let high_gone = prune(store, tree, high, level - 1, Bound::Unbounded, end)?;
-    Ok((first + usize::from(!low_gone)..last + usize::from(high_gone), count))
-}
-
-fn child<S: PageStore + ?Sized>(store: &S, number: PageNumber, slot: usize) -> Result<PageNumber, ReadError> {
-    let page = store.page(number)?;
-    Node::branch(&page).and_then(|node| node.child(slot)).map_err(|damage| damaged(store, number, damage))
-}
-
-/// Frees a subtree with all that its entries hold.
-fn free_subtree<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
-    number: PageNumber,
-    level: u8,
-) -> Result<(), ReadError> {
-    let count = {
-        let page = store.page(number)?;
-        Node::at_level(&page, level).map_err(|damage| damaged(&*store, number, damage))?.count()
-    };
+    from: Option<Edge<'_>>,
+    to: Option<Edge<'_>>,
+) -> Result<u64, ReadError> {
+    let page = source.page(number)?;
+    let fail = |damage| damaged(source, number, damage);
+    let node = Node::at_level(&page, level).map_err(fail)?;
     if level == 0 {
-        free_held(store, tree, number, 0..count)?;
-    } else {
-        for slot in 0..count {
-            let child = child(store, number, slot)?;
-            free_subtree(store, tree, child, level - 1)?;
-        }
-    }
-    store.free(number, 1)?;
-    take_off(store, number, &mut tree.pages, 1)
-}
-
-/// Frees what some entries of a leaf hold, which count as gone then.
-fn free_held<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
-    number: PageNumber,
-    slots: Range<usize>,
-) -> Result<(), ReadError> {
-    let mut slot = slots.start;
-    while slot < slots.end {
-        let holding = {
-            let page = store.page(number)?;
-            let next = |node: Node<'_>| {
-                let mut values = 0;
-                while slot < slots.end {
-                    slot += 1;
-                    let holding = Holding::of(tree.kind, &node.leaf_cell(slot - 1)?)?;
-                    values += holding.values;
-                    if holding.owned != Owned::Nothing {
-                        return Ok(Holding { values, ..holding });
-                    }
-                }
-                Ok(Holding { owned: Owned::Nothing, values })
-            };
-            Node::leaf(&page).and_then(next).map_err(|damage| damaged(&*store, number, damage))?
+        let place = |edge: Edge<'_>| {
+            Ok(match node.find(edge.key)? {
+                Ok(slot) => slot + usize::from(edge.behind),
+                Err(slot) => slot,
+            })
         };
-        holding.release(store, tree, number)?;
+        let first = from.map_or(Ok(0), place).map_err(fail)?;
+        let last = to.map_or(Ok(node.count()), place).map_err(fail)?;
+        return Ok(last.saturating_sub(first) as u64);
     }
-    take_off(store, number, &mut tree.entries, slots.len() as u64)
+    if node.count() == 0 {
+        return Err(fail(Damage("a branch without children")));
+    }
+    let child_of = |edge: Edge<'_>| node.child_slot(edge.key);
+    let first = from.map_or(Ok(0), child_of).map_err(fail)?;
+    let last = to.map_or(Ok(node.count() - 1), child_of).map_err(fail)?;
+    let mut entries = 0;
+    for slot in first..=last {
+        let child = node.child(slot).map_err(fail)?;
+        let from = from.filter(|_| slot == first);
+        let to = to.filter(|_| slot == last);
+        entries += count(source, child, level - 1, from, to)?;
+    }
+    Ok(entries)
 }
 
-/// Takes pages, entries or values off a count of the tree that the page is of. A count is bytes from a disk, too.
-pub(super) fn take_off<S: PageStore + ?Sized>(
-    store: &S,
-    number: PageNumber,
-    count: &mut u64,
-    by: u64,
-) -> Result<(), ReadError> {
-    *count =
-        count.checked_sub(by).ok_or_else(|| damaged(store, number, Damage("a tree with more than its state says")))?;
-    Ok(())
+/// The first part of a range.
+#[derive(Debug, Default)]
+pub struct RangePart {
+    /// How many pages it has: leaves, and what its entries own.
+    pub pages: u64,
+    /// Where its long values stand: first page and number of pages of each.
+    pub runs: Vec<(PageNumber, u32)>,
+    /// The first key of the range behind the part; `None` if the part is the whole range.
+    pub next: Option<Vec<u8>>,
+}
+
+/// Finds the first part of a range: at most `keys` keys, and no more than `pages` pages beside those that its last key owns. At
+/// least one key, if the range has any.
+pub fn first_part<S: PageSource + ?Sized>(
+    source: &S,
+    tree: &TreeState,
+    start: Bound<&[u8]>,
+    end: Bound<&[u8]>,
+    keys: u64,
+    pages: u64,
+) -> Result<RangePart, ReadError> {
+    let Some(root) = tree.root else { return Ok(RangePart::default()) };
+    let level = checked_height(source, root, tree)? - 1;
+    let most = Limits { keys: keys.max(1), pages };
+    let mut walk = Walk { kind: tree.kind, end, keys: 0, most, part: RangePart::default() };
+    if let Walked::PartEnds(key) = walk.walk(source, root, level, start)? {
+        walk.part.next = Some(key);
+    }
+    Ok(walk.part)
+}
+
+struct Limits {
+    keys: u64,
+    pages: u64,
+}
+
+struct Walk<'k> {
+    kind: TreeKind,
+    end: Bound<&'k [u8]>,
+    most: Limits,
+    keys: u64,
+    /// What the part has so far.
+    part: RangePart,
+}
+
+enum Walked {
+    /// The subtree ends before the range and the part do.
+    On,
+    RangeEnds,
+    PartEnds(Vec<u8>),
+}
+
+impl Walk<'_> {
+    fn walk<S: PageSource + ?Sized>(
+        &mut self,
+        source: &S,
+        number: PageNumber,
+        level: u8,
+        start: Bound<&[u8]>,
+    ) -> Result<Walked, ReadError> {
+        let page = source.page(number)?;
+        let fail = |damage| damaged(source, number, damage);
+        let node = Node::at_level(&page, level).map_err(fail)?;
+        if level == 0 {
+            return self.walk_leaf(node, start).map_err(fail);
+        }
+        if node.count() == 0 {
+            return Err(fail(Damage("a branch without children")));
+        }
+        let first = match start {
+            Bound::Unbounded => 0,
+            Bound::Included(key) | Bound::Excluded(key) => node.child_slot(key).map_err(fail)?,
+        };
+        for slot in first..node.count() {
+            let child = node.child(slot).map_err(fail)?;
+            let start = if slot == first { start } else { Bound::Unbounded };
+            let walked = self.walk(source, child, level - 1, start)?;
+            if !matches!(walked, Walked::On) {
+                return Ok(walked);
+            }
+        }
+        Ok(Walked::On)
+    }
+
+    fn walk_leaf(&mut self, node: Node<'_>, start: Bound<&[u8]>) -> Result<Walked, Damage> {
+        let first = match start {
+            Bound::Unbounded => 0,
+            Bound::Included(key) => node.find(key)?.unwrap_or_else(|slot| slot),
+            Bound::Excluded(key) => node.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
+        };
+        for slot in first..node.count() {
+            let cell = node.leaf_cell(slot)?;
+            let inside = match self.end {
+                Bound::Unbounded => true,
+                Bound::Included(end) => cell.key <= end,
+                Bound::Excluded(end) => cell.key < end,
+            };
+            if !inside {
+                return Ok(Walked::RangeEnds);
+            }
+            if self.keys > 0 && (self.keys >= self.most.keys || self.part.pages >= self.most.pages) {
+                return Ok(Walked::PartEnds(cell.key.to_vec()));
+            }
+            self.keys += 1;
+            self.part.pages += match Holding::of(self.kind, &cell)?.owned {
+                Owned::Nothing => 0,
+                Owned::Run(first, length) => {
+                    let pages = run_pages(length as usize);
+                    self.part.runs.push((first, pages));
+                    u64::from(pages)
+                }
+                Owned::Values(tree) => tree.pages,
+            };
+        }
+        self.part.pages += 1;
+        Ok(Walked::On)
+    }
 }

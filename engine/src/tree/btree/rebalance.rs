@@ -10,14 +10,12 @@
 
 use calamus_disk::ids::PageNumber;
 
-use crate::tree::page::Page;
-
 use super::insert::change;
-use super::node::{BODY_BYTES, Damage, Node, SLOT_BYTES, SPARSE_BYTES, UNDERFULL_BYTES, separator};
-use super::node_mut::{self, Cell};
-use super::range::take_off;
+use super::node::{self, BODY_BYTES, Cell, Damage, Node, SLOT_BYTES, SPARSE_BYTES, UNDERFULL_BYTES, separator};
+use super::remove::take_off;
 use super::search::Step;
 use super::{PageStore, ReadError, TreeState, damaged};
+use crate::tree::page::Page;
 
 /// How far up a path to look.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +45,7 @@ pub(super) fn rebalance<S: PageStore + ?Sized>(
         if count == 0 {
             store.free(number, 1)?;
             take_off(store, number, &mut tree.pages, 1)?;
-            change(store, parent.page, |page| node_mut::remove_children(page, slot..slot + 1))?;
+            change(store, parent.page, |page| node::remove_children(page, slot..slot + 1))?;
         } else if used < SPARSE_BYTES {
             join(store, tree, parent.page, slot, level)?;
         } else if reach == Reach::WhileUnderfull {
@@ -255,24 +253,24 @@ fn merge<S: PageStore + ?Sized>(
     if into_left {
         change(store, *left, |page| {
             let node = Node::at_level(right_page, level)?;
-            (0..node.count()).try_for_each(|slot| node_mut::append(page, &moved(&node, slot, &pair.separator)?))
+            (0..node.count()).try_for_each(|slot| node::append(page, &moved(&node, slot, &pair.separator)?))
         })?;
-        change(store, parent, |page| node_mut::remove_children(page, pair.right_slot..pair.right_slot + 1))?;
+        change(store, parent, |page| node::remove_children(page, pair.right_slot..pair.right_slot + 1))?;
         store.free(*right, 1)?;
     } else {
         change(store, *right, |page| {
             if level > 0 {
                 let first = Cell::branch(&pair.separator, Node::branch(right_page)?.child(0)?);
-                if !node_mut::replace(page, 0, &first)? {
+                if !node::replace(page, 0, &first)? {
                     return Err(Damage("cells larger than they were counted"));
                 }
             }
             let node = Node::at_level(left_page, level)?;
-            (0..node.count()).try_for_each(|slot| node_mut::insert_fitting(page, slot, &Cell::copied(node.cell(slot)?)))
+            (0..node.count()).try_for_each(|slot| node::insert_fitting(page, slot, &Cell::copied(node.cell(slot)?)))
         })?;
         change(store, parent, |page| {
-            node_mut::set_child(page, pair.right_slot - 1, *right)?;
-            node_mut::remove_children(page, pair.right_slot..pair.right_slot + 1)
+            node::set_child(page, pair.right_slot - 1, *right)?;
+            node::remove_children(page, pair.right_slot..pair.right_slot + 1)
         })?;
         store.free(*left, 1)?;
     }
@@ -305,7 +303,7 @@ fn set_separator<S: PageStore + ?Sized>(
     pair: &Pair,
     key: &[u8],
 ) -> Result<bool, ReadError> {
-    change(store, parent, |page| node_mut::replace(page, pair.right_slot, &Cell::branch(key, pair.right.0)))
+    change(store, parent, |page| node::replace(page, pair.right_slot, &Cell::branch(key, pair.right.0)))
 }
 
 /// The right page takes so many cells from the left one that both become about equal. `false`, and nothing changed, if it
@@ -339,7 +337,7 @@ fn take_from_left<S: PageStore + ?Sized>(
     change(store, *right, |page| {
         if level > 0 {
             let first = Cell::branch(&pair.separator, Node::branch(right_page)?.child(0)?);
-            if !node_mut::replace(page, 0, &first)? {
+            if !node::replace(page, 0, &first)? {
                 return Err(Damage("cells larger than they were counted"));
             }
         }
@@ -347,11 +345,11 @@ fn take_from_left<S: PageStore + ?Sized>(
             let first_of_branch = level > 0 && to_slot == 0;
             let cell =
                 if first_of_branch { Cell::branch(&[], from.child(slot)?) } else { Cell::copied(from.cell(slot)?) };
-            node_mut::insert_fitting(page, to_slot, &cell)?;
+            node::insert_fitting(page, to_slot, &cell)?;
         }
         Ok(())
     })?;
-    change(store, *left, |page| node_mut::remove(page, start..from.count()))?;
+    change(store, *left, |page| node::remove(page, start..from.count()))?;
     Ok(true)
 }
 
@@ -385,10 +383,10 @@ fn take_from_right<S: PageStore + ?Sized>(
         return Ok(false);
     }
     change(store, *left, |page| {
-        (0..taken).try_for_each(|slot| node_mut::append(page, &moved(&from, slot, &pair.separator)?))
+        (0..taken).try_for_each(|slot| node::append(page, &moved(&from, slot, &pair.separator)?))
     })?;
     change(store, *right, |page| {
-        if level == 0 { node_mut::remove(page, 0..taken) } else { node_mut::remove_children(page, 0..taken) }
+        if level == 0 { node::remove(page, 0..taken) } else { node::remove_children(page, 0..taken) }
     })?;
     Ok(true)
 }

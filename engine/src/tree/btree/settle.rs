@@ -5,16 +5,13 @@
 
 use calamus_disk::ids::PageNumber;
 
-use crate::tree::page::Page;
-
 use super::insert::{change, read_holding};
 use super::multi::payload::encode_tree;
-use super::node::{Node, Payload};
-use super::node_mut::{self, Cell};
-use super::overflow::{run_page, run_pages};
-use super::owned::{Holding, Owned};
+use super::node::{self, Cell, Node, Payload};
+use super::overflow::{Holding, Owned, run_page, run_pages};
 use super::search::{Path, Step, descend};
 use super::{PageSource, PageStore, ReadError, TreeKind, TreeState, damaged};
+use crate::tree::page::Page;
 
 /// What [`settle_leaf`] may do.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +78,7 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
         let Some(to) = move_run(store, steps[index].page, 1)? else { continue };
         match index.checked_sub(1).map(|above| steps[above]) {
             Some(above) => {
-                change(store, above.page, |page| node_mut::set_child(page, usize::from(above.slot), to))?;
+                change(store, above.page, |page| node::set_child(page, usize::from(above.slot), to))?;
             }
             None => tree.root = Some(to),
         }
@@ -163,7 +160,7 @@ fn replant<S: PageStore + ?Sized>(store: &mut S, leaf: Step, values: &TreeState)
     };
     let payload = encode_tree(values);
     let cell = Cell::leaf(&key, version, Payload::Inline(&payload));
-    let fits = change(store, leaf.page, |page| node_mut::replace(page, slot, &cell))?;
+    let fits = change(store, leaf.page, |page| node::replace(page, slot, &cell))?;
     assert!(fits, "a reference takes as much room as another");
     Ok(())
 }
@@ -203,7 +200,7 @@ fn settle_runs<S: PageStore + ?Sized>(
         }
         if let Some(to) = move_run(store, first, count)? {
             let cell = Cell::leaf(&key, version, Payload::Overflow(to, length));
-            let fits = change(store, leaf, |page| node_mut::replace(page, slot - 1, &cell))?;
+            let fits = change(store, leaf, |page| node::replace(page, slot - 1, &cell))?;
             assert!(fits, "a reference takes as much room as another");
             moved += count;
         }

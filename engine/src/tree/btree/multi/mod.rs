@@ -26,10 +26,7 @@
 //! | `cursor`, `keys` | walking over the values of a key, and over the keys |
 
 mod change;
-mod cursor;
-mod keys;
 pub(crate) mod payload;
-mod range;
 mod read;
 
 #[cfg(test)]
@@ -39,9 +36,6 @@ mod damage_test;
 #[cfg(test)]
 mod model_test;
 
-pub use change::{add, check_value, remove_value};
-pub use cursor::ValuesCursor;
-pub use keys::Keys;
-pub use range::{first_leaf_of_values, remove_values};
+pub use change::{add, check_value, first_leaf_of_values, remove_value, remove_values};
 pub(crate) use read::check_bare;
-pub use read::{contains, count_values};
+pub use read::{Keys, ValuesCursor, contains, count_values};

@@ -13,7 +13,25 @@ use std::ops::Bound;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::batch::{Pending, PendingValue};
+use crate::store::ops::OperationKind;
+use crate::tree::btree::Step;
+
+/// An operation of the batch, whose value's place is known when the batch ends.
+pub(super) struct Pending {
+    pub(super) txn: u32,
+    pub(super) kind: OperationKind,
+    /// Its place among the names.
+    pub(super) tree: u16,
+    pub(super) key: Vec<u8>,
+    pub(super) value: PendingValue,
+}
+
+pub(super) enum PendingValue {
+    None,
+    Inline(Vec<u8>),
+    /// In the tree, under the operation's key; where it was put, if that is known.
+    InTree(Option<Step>),
+}
 
 /// Places of operations in the batch, by tree and key. Trees are named by their place among the batch's names. What is
 /// asked for is handed the operations, which have the keys.
@@ -134,7 +152,6 @@ fn is_backwards(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ops::OperationKind;
     use super::*;
 
     fn put(tree: u16, key: &[u8]) -> Pending {

@@ -9,16 +9,19 @@
 //!
 //! A deleted entry leaves the cursor between its neighbours, so deleting while walking meets each entry once, in both
 //! directions.
+//!
+//! Values that are written where they will stand, and not copied there.
 
-use std::ops::Bound;
+use std::io;
 
-use calamus_disk::ids::TxnId;
+use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::batch::Batch;
 use super::error::BatchError;
 use super::pages::BatchPages;
 use crate::tree::btree::multi::Keys;
-use crate::tree::btree::{self, Entry, Range, ReadError};
+use crate::tree::btree::{Entry, PageStore, ReadError, ValueLocation};
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 /// A place in a tree of an open transaction, for reading and writing there. See [`Batch::cursor_mut`].
 pub struct WriteCursor<'b> {
@@ -147,36 +150,72 @@ impl<'b> WriteCursor<'b> {
     }
 }
 
-impl Batch {
-    /// A cursor that changes the tree while it walks; standing nowhere.
-    ///
-    /// # Errors
-    /// If there is no tree of this name.
-    pub fn cursor_mut(&mut self, tree: &str) -> Result<WriteCursor<'_>, BatchError> {
-        if !self.tree_exists(tree)? {
-            return Err(BatchError::NoSuchTree(tree.to_owned()));
+/// A value that was put and is to be filled, from its first byte to its last. What is not filled stays zero.
+///
+/// Either as an [`io::Write`], which takes no more than there is room for; or, with no copy at all, by writing into
+/// [`Self::chunk`] and calling [`Self::advance`].
+pub struct Reserved<'b> {
+    pub(super) pages: &'b mut BatchPages,
+    pub(super) place: ValueLocation,
+    pub(super) previous: Option<TxnId>,
+    pub(super) filled: usize,
+    pub(super) length: usize,
+}
+
+impl Reserved<'_> {
+    /// The version of the entry that was replaced.
+    #[must_use]
+    pub fn previous(&self) -> Option<TxnId> {
+        self.previous
+    }
+
+    /// How many bytes are still to be filled.
+    #[must_use]
+    pub fn remaining(&self) -> usize {
+        self.length - self.filled
+    }
+
+    /// The next bytes of the value that stand side by side: zeros, to be written. Empty at the value's end.
+    pub fn chunk(&mut self) -> Result<&mut [u8], BatchError> {
+        if self.remaining() == 0 {
+            return Ok(&mut []);
         }
-        Ok(WriteCursor::new(self, tree))
+        let (page, range) = match self.place {
+            ValueLocation::Inline { page, offset, .. } => {
+                let start = usize::from(offset);
+                (page, start + self.filled..start + self.length)
+            }
+            ValueLocation::Overflow { first, .. } => {
+                let capacity = PAGE_BYTES - PAGE_HEADER_BYTES;
+                let (index, within) = (self.filled / capacity, self.filled % capacity);
+                let end = capacity.min(self.length - index * capacity);
+                let page = PageNumber(first.0 + u32::try_from(index).expect("a value is at most 8 MiB"));
+                (page, PAGE_HEADER_BYTES + within..PAGE_HEADER_BYTES + end)
+            }
+        };
+        Ok(&mut self.pages.page_mut(page)?.bytes_mut()[range])
     }
 
-    /// The entries of a tree between two bounds, as the transactions so far left them; `None` if there is no such tree.
-    pub fn range(
-        &self,
-        tree: &str,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-    ) -> Result<Option<Range<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Range::new(&self.pages, state, start, end)))
+    /// So many bytes of [`Self::chunk`] are filled.
+    ///
+    /// # Panics
+    /// When that is more than there are.
+    pub fn advance(&mut self, bytes: usize) {
+        assert!(bytes <= self.remaining(), "{bytes} bytes of a value with {} to be filled", self.remaining());
+        self.filled += bytes;
+    }
+}
+
+impl io::Write for Reserved<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = self.chunk().map_err(io::Error::other)?;
+        let count = chunk.len().min(bytes.len());
+        chunk[..count].copy_from_slice(&bytes[..count]);
+        self.advance(count);
+        Ok(count)
     }
 
-    /// The entries of a tree whose keys begin with `prefix`; `None` if there is no such tree.
-    pub fn prefix(&self, tree: &str, prefix: &[u8]) -> Result<Option<Range<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Range::with_prefix(&self.pages, state, prefix)))
-    }
-
-    /// How many entries of a tree lie between two bounds. Looks at no entry but at both ends of the range.
-    pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
-        let state = self.trees.look(&self.pages, tree)?.ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
-        Ok(btree::count_range(&self.pages, &state, start, end)?)
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
