@@ -1,4 +1,4 @@
-//! How a command ends: exit codes, and errors for people.
+//! Exit codes and user-facing errors.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -7,15 +7,15 @@ use std::process::ExitCode;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Done.
+    /// Success.
     Done = 0,
     /// Failed; the command changed nothing.
     Failed = 1,
     /// The command line is malformed (clap's own code).
     Usage = 2,
-    /// The outcome is unknown: it may have been committed, or may still be.
+    /// The outcome is unknown: the change may have committed, or may still commit.
     Unknown = 3,
-    /// It worked, and the answer is no: the key is not there, the guards did not hold, the check found damage.
+    /// The command ran and its result is negative: the key is missing, the guards failed, or the check found damage.
     No = 4,
 }
 
@@ -41,13 +41,18 @@ impl Failure {
         Failure { exit: Exit::Failed, what: what.into(), why: why.to_string(), next: next.into() }
     }
 
-    /// The same failure with another advice.
+    /// A failure to obtain a resource from the operating system, such as a thread or a signal handler.
+    pub(crate) fn resource_limit(what: &str, error: std::io::Error) -> Failure {
+        Failure::new(what, error, "check the limits of this user (`ulimit -a`)")
+    }
+
+    /// Replaces the advice on what to do next.
     #[must_use]
     pub fn with_next(self, next: impl Into<String>) -> Failure {
         Failure { next: next.into(), ..self }
     }
 
-    /// The same failure with another exit code.
+    /// Replaces the exit code.
     pub fn with_exit(self, exit: Exit) -> Failure {
         Failure { exit, ..self }
     }

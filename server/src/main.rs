@@ -1,4 +1,4 @@
-//! The binary `calamus`; everything is in the library, so that tests reach it.
+//! The `calamus` binary. All code lives in the library so that tests can use it.
 
 use std::process::ExitCode;
 

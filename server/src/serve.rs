@@ -1,120 +1,113 @@
-//! One node as a process: `calamus serve`.
+//! The life of one node, from start to shutdown: `calamus serve`.
 //!
-//! Order of a start: tie to the parent, read the configuration, open the directory, start the node, serve, become a member, be ready; from
-//! becoming a member on, the cluster is told where the node is (see `moved`). Order of
-//! an end: a backup that runs saves what it has, health says NOT_SERVING, the node hands leadership over (or not), stops and closes, and the server goes
-//! last, because handing over needs it.
+//! Start:
+//! 1. Tie the process to its parent and read the configuration.
+//! 2. Open the directory and bind the socket ([`crate::startup`]).
+//! 3. Start the consensus and the gRPC server.
+//! 4. On the first start, bootstrap or join a cluster.
+//! 5. Announce a changed address ([`crate::peer::address`]) while waiting to become ready.
 //!
-//! A node whose consensus stops (a sync that fails, say), before it is ready or after, says so once and answers reads of what
-//! it has applied, until it can start again: see `again`. The signals below end it as ever.
+//! Shutdown, on a signal (`process/signals.rs`):
+//! 1. A running backup saves its progress.
+//! 2. Health changes to NOT_SERVING.
+//! 3. The node transfers leadership if the signal asks for it, stops and closes its files.
+//! 4. The gRPC server stops last, because the transfer needs it.
 //!
-//! | signal | meaning |
-//! | --- | --- |
-//! | SIGTERM, SIGINT | hand leadership over if this node leads, checkpoint, exit 0 |
-//! | SIGUSR1 | the same without handing over: the whole cluster ends, and a hand-over would only write more |
-//! | a second one of them | exit at once, as if the power failed |
-//! | SIGHUP, SIGUSR2 | nothing: there is nothing to read again |
+//! If the consensus stops, for example after a failed sync, the node logs that once. It keeps serving local reads and
+//! handling signals until it can restart (`process/restart.rs`).
 
 use std::convert::Infallible;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_engine::Engine;
 use calamus_engine::env::{Disk, file_system_limits};
-use calamus_proto::v1::{AddRequest, Aim, TransferRequest};
+use calamus_proto::v1::{Aim, TransferRequest};
 use calamus_replication::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
-use tokio::signal::unix::{Signal, SignalKind};
-use tokio::sync::watch;
+use tokio::sync::oneshot;
 use tonic::transport::Server;
 use tracing::{error, info, warn};
 
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::backup::{hold, schedule};
-use crate::config::NodeConfig;
-use crate::config::faults;
+use crate::config::faults::{self, FaultGate};
 use crate::config::file::Settings;
+use crate::config::{NodeConfig, ServeConfig};
 use crate::failure::Failure;
-use crate::peer::{address, clock};
-use crate::process::signals::{Harmless, take};
+use crate::peer::{self, address, clock};
+use crate::process::signals::ShutdownSignals;
 use crate::process::{output, parent, restart};
 use crate::seeding::Wishes;
-use crate::services::admission::{self, Connections, Counted};
+use crate::services::admission::{self, Admission, Connections};
 use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
 use crate::startup::{self, Opened, cluster_file, join, small_file};
 
-/// Holds the process id while the node runs: `DIR/pid`.
+/// The file in the node's directory that holds the process id while the node runs.
 pub const PID_FILE: &str = "pid";
 
-/// So often a node that is not ready yet says so.
+/// How often a node logs that it is not ready yet.
 const READY_LIMIT: Duration = Duration::from_secs(10);
-/// The least time between two hand-overs for want of files: all nodes may be short of them.
-const HAND_OVER_AGAIN: Duration = Duration::from_secs(10);
-/// How long a backup may take to save what it has read, when the node ends.
+/// The minimum time between leadership transfers caused by a lack of descriptors. All nodes may have the same problem.
+const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
+/// How long a backup may take to save its progress at shutdown.
 const BACKUP_LIMIT: Duration = Duration::from_secs(2);
-/// How long connections may take to end after the node has stopped.
+/// How long connections may take to close after the node has stopped.
 const DRAIN: Duration = Duration::from_millis(500);
-/// How long a connection may be silent before the other end is asked, and how long it then has to answer. Longer than a
-/// process is stopped for a while.
+/// The idle time before a keep-alive ping, and the timeout for its response. It tolerates a briefly suspended process.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// How much of a stream a client may send ahead, in bytes; per connection four times that. Values are up to 8 MiB, and
-/// hundreds of clients must not fill the memory.
+/// The HTTP/2 flow control window per stream; a connection gets four times as much. Values reach 8 MiB, and hundreds of
+/// clients must not exhaust the memory.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The largest HTTP/2 frame that others may send, in bytes: with the default of 16 KiB, large values and batches come in
-/// many pieces, each with its own bookkeeping.
+/// The maximum size of an incoming HTTP/2 frame. The default of 16 KiB splits large values and batches into many
+/// frames, each with its own overhead.
 const FRAME_BYTES: u32 = 256 << 10;
 
-/// Runs the node until it is told to end.
-pub fn run(config: &NodeConfig, door: faults::Door) -> Result<(), Failure> {
+/// Runs a node until it receives a shutdown signal.
+pub fn run(config: &NodeConfig, gate: FaultGate) -> Result<(), Failure> {
+    run_with(ServeConfig::new(config), gate)
+}
+
+pub(crate) fn run_with(mut config: ServeConfig, gate: FaultGate) -> Result<(), Failure> {
     parent::tie();
-    let config = &if restart::is_so() {
+    if restart::is_restart() {
         restart::keep_name();
-        restart::of_this_node(config)
-    } else {
-        config.clone()
+        restart::clear_one_time_flags(&mut config.node);
+    }
+    let runtime = match config.workers {
+        1 => tokio::runtime::Builder::new_current_thread().enable_all().build(),
+        workers => tokio::runtime::Builder::new_multi_thread().worker_threads(workers.into()).enable_all().build(),
     };
-    let mut builder = if config.workers == 1 {
-        tokio::runtime::Builder::new_current_thread()
-    } else {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder.worker_threads(usize::from(config.workers));
-        builder
-    };
-    let runtime = builder
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new("cannot start threads", error, "check the limits of this user (`ulimit -a`)"))?;
-    let ended = runtime.block_on(serve(config, door));
-    // Blocking tasks (a scan, a checkpoint) do not hold up the end.
+    let runtime = runtime.map_err(|error| Failure::resource_limit("cannot start threads", error))?;
+    let ended = runtime.block_on(serve(&config, gate));
+    // Blocking tasks, such as a scan or a checkpoint, must not delay the exit.
     runtime.shutdown_timeout(DRAIN);
     ended
 }
 
-async fn serve(config: &NodeConfig, door: faults::Door) -> Result<(), Failure> {
-    // Before anything is opened: a signal during a long recovery must not kill in the middle of a start for nothing.
-    let mut ends = Ends::new()?;
-    let ended = run_node(config, door, &mut ends).await;
-    let pause = restart::pause_after_failure().filter(|_| !ends.asked);
+async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
+    // Install the handlers first, so that a signal during a long recovery does not kill the process.
+    let mut signals = ShutdownSignals::new()?;
+    let ended = run_node(config, gate, &mut signals).await;
+    let pause = restart::pause_after_failure().filter(|_| !signals.received);
     let (Err(failure), Some(pause)) = (&ended, pause) else { return ended };
-    error!(%failure, ?pause, "this node could not start again; it will be tried once more");
+    error!(%failure, ?pause, "this node could not restart; retrying");
     tokio::select! {
-        _ = ends.next() => ended,
-        () = tokio::time::sleep(pause) => Err(restart::once_more()),
+        _ = signals.next() => ended,
+        () = tokio::time::sleep(pause) => Err(restart::retry()),
     }
 }
 
-async fn run_node(config: &NodeConfig, door: faults::Door, ends: &mut Ends) -> Result<(), Failure> {
+async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownSignals) -> Result<(), Failure> {
     let began = Instant::now();
     let files = admission::raise_limit();
-    admission::warn_of_limit(files);
     let settings = Settings::read(config.config.as_deref())?;
-    let disk = faults::from_environment(door)?;
+    let disk = faults::from_environment(gate)?;
     let opened = tokio::select! {
-        opened = startup::open(config, disk) => opened?,
-        _ = ends.next() => return Ok(()),
+        opened = Box::pin(startup::open_with(config, disk)) => opened?,
+        _ = signals.next() => return Ok(()),
     };
     let Opened { disk, engine, listening, first_start } = opened;
     if let Some(limits) = file_system_limits(&config.dir) {
@@ -131,7 +124,7 @@ async fn run_node(config: &NodeConfig, door: faults::Door, ends: &mut Ends) -> R
     let (routes, health) = services::routes(&node, targets.clone(), runs.clone(), wishes)
         .await
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
-    let (stop, stopped) = watch::channel(false);
+    let (stop, stopped) = oneshot::channel();
     let connections = Connections::new(files);
     let incoming = connections.clone().accept(listener(listening.socket)?);
     let server = tokio::spawn(
@@ -140,45 +133,40 @@ async fn run_node(config: &NodeConfig, door: faults::Door, ends: &mut Ends) -> R
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
-            // A client that is gone without a word is noticed, and what it holds is freed.
+            // Detects clients that vanish without closing their connection, and frees their resources.
             .http2_keepalive_interval(Some(KEEPALIVE))
             .http2_keepalive_timeout(Some(KEEPALIVE))
-            .layer(tower::layer::layer_fn(Counted))
+            .layer(tower::layer::layer_fn(move |routes| Admission::new(identity.cluster_id, routes)))
             .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, until(stopped)),
+            .serve_with_incoming_shutdown(incoming, async { stopped.await.unwrap_or(()) }),
     );
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
 
-    let became = {
-        let election = config.election_timeout().end;
-        let member =
-            Member { node: &node, disk: &disk, dir: &config.dir, first_start, health: &health, election, began };
-        tokio::select! {
-            became = member.run() => became,
-            never = schedule::keep(&node, &settings.backup, &targets, &runs) => match never {},
-            never = lead_only_while_reachable(&node, &connections) => match never {},
-            never = hold::keep(holds) => match never {},
-            never = clock::keep(&node) => match never {},
-            hand_over = ends.next() => {
-                info!(hand_over, "ending");
-                end_runs(runs).await;
-                let ended = end(&node, &health, hand_over, ends).await;
-                let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
-                ended
-            }
+    let member = LocalMember { node: &node, disk: &disk, config, health: &health, began };
+    let result = tokio::select! {
+        failed = Box::pin(member.run(first_start)) => failed,
+        never = schedule::keep(&node, &settings.backup, &targets, &runs) => match never {},
+        never = lead_only_while_reachable(&node, &connections) => match never {},
+        never = hold::keep(holds) => match never {},
+        never = clock::follow_majority(&node) => match never {},
+        hand_over = signals.next() => {
+            info!(hand_over, "shutting down");
+            let ended = shut_down(&node, &health, runs, hand_over, signals).await;
+            let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
+            ended
         }
     };
-    if became.is_err() {
+    if result.is_err() {
         let _ = node.shutdown(false).await;
         let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
     }
-    let _ = stop.send(true);
+    let _ = stop.send(());
     let _ = tokio::time::timeout(DRAIN, server).await;
-    became
+    result
 }
 
-async fn start_node(engine: Engine, config: &NodeConfig) -> Result<Node, Failure> {
+async fn start_node(engine: Engine, config: &ServeConfig) -> Result<Node, Failure> {
     let replication = ReplicationConfig {
         election_timeout: config.election_timeout(),
         heartbeat_interval: config.heartbeat_interval(),
@@ -192,8 +180,8 @@ async fn start_node(engine: Engine, config: &NodeConfig) -> Result<Node, Failure
     Node::start(engine, replication).await.map_err(|error| {
         let next = match error {
             NodeError::RolledBack(_) => {
-                "it must never take part again as who it was: remove it, and start the node with its --name and --join; \
-                 it is filled from its peers"
+                "this directory must never be used again: remove it, and start the node with its --name and --join; \
+                 its peers then seed it"
             }
             _ => "run `calamus check DIR`",
         };
@@ -201,62 +189,56 @@ async fn start_node(engine: Engine, config: &NodeConfig) -> Result<Node, Failure
     })
 }
 
-/// A leader that accepts no connections hands over: its heartbeats would keep it in office while no write reaches it.
+/// Transfers leadership if this node cannot accept connections. Otherwise its heartbeats would keep it leader while no
+/// write can reach it.
 async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
     loop {
         connections.unable_to_accept().await;
         if matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1 {
             let error = node.transfer(TransferRequest::default()).await.err().map(|error| error.to_string());
             warn!(error, "this node cannot accept connections: it hands leadership over");
-            tokio::time::sleep(HAND_OVER_AGAIN).await;
+            tokio::time::sleep(TRANSFER_BACKOFF).await;
         }
     }
 }
 
 fn listener(socket: std::net::TcpListener) -> Result<tokio::net::TcpListener, Failure> {
     let taken = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
-    taken.map_err(|error| Failure::new("cannot use the socket", error, "check the limits of this user"))
+    taken.map_err(|error| Failure::resource_limit("cannot use the socket", error))
 }
 
-async fn until(mut stopped: watch::Receiver<bool>) {
-    let _ = stopped.wait_for(|stop| *stop).await;
-}
-
-/// A node on its way to being a ready member, and then its watch.
-struct Member<'a> {
+/// Makes the local node a ready member of its cluster, and then monitors it.
+struct LocalMember<'a> {
     node: &'a Node,
     disk: &'a Arc<dyn Disk>,
-    dir: &'a Path,
-    first_start: Option<FirstStart>,
+    config: &'a NodeConfig,
     health: &'a Health,
-    /// The longest election timeout.
-    election: Duration,
     began: Instant,
 }
 
-impl Member<'_> {
-    /// Ends only when the node cannot go on.
-    async fn run(self) -> Result<(), Failure> {
-        if let Some(first_start) = &self.first_start {
-            self.first_time(first_start).await?;
-            FirstStart::remove(&**self.disk, self.dir).map_err(|error| {
+impl LocalMember<'_> {
+    /// Returns only if the node cannot continue.
+    async fn run(self, first_start: Option<FirstStart>) -> Result<(), Failure> {
+        if let Some(first_start) = &first_start {
+            self.bootstrap_or_join(first_start).await?;
+            FirstStart::remove(&**self.disk, &self.config.dir).map_err(|error| {
                 Failure::new("cannot remove the file `first-start`", error, "check the disk of --dir")
             })?;
         }
         tokio::select! {
-            ended = self.be_ready() => ended,
+            ended = self.become_ready() => ended,
             never = address::keep_known(self.node) => match never {},
-            never = cluster_file::keep(self.node, self.disk, self.dir) => match never {},
+            never = cluster_file::keep_updated(self.node, self.disk, &self.config.dir) => match never {},
         }
     }
 
-    async fn be_ready(&self) -> Result<(), Failure> {
+    async fn become_ready(&self) -> Result<(), Failure> {
         loop {
             match self.node.wait_ready(READY_LIMIT).await {
                 Ok(()) => break,
-                // It never will be: the answer comes without a wait, and asking again would keep the signals from being
-                // looked at.
-                Err(NodeError::Stopped(_)) => return self.watch().await,
+                // The node will never be ready. This error returns immediately, so retrying would starve signal
+                // handling.
+                Err(NodeError::Stopped(_)) => return self.monitor().await,
                 Err(error) => warn!(why = %error, "not ready yet"),
             }
         }
@@ -264,33 +246,23 @@ impl Member<'_> {
         self.health.set(true).await;
         info!(leader = status.leader, term = status.term, "ready");
         output::say(&format!("calamus: {} is ready; {} leads", status.name, status.leader));
-        self.watch().await
+        self.monitor().await
     }
 
-    async fn first_time(&self, first_start: &FirstStart) -> Result<(), Failure> {
+    async fn bootstrap_or_join(&self, first_start: &FirstStart) -> Result<(), Failure> {
         match &first_start.how {
             How::Bootstrap => self.node.bootstrap().await.map_err(|error| {
-                Failure::new("cannot make a new cluster", error, "give --dir a new directory, or use --join")
+                Failure::new("cannot create a new cluster", error, "give --dir a new directory, or use --join")
             }),
-            How::Join(host) => join::become_member(host, self.join_request(first_start)).await,
+            How::Join(host) => {
+                let aim = first_start.join_as.map_or(Aim::Unspecified, Aim::from);
+                join::become_member(host, peer::add_request(self.node, aim, true)).await
+            }
         }
     }
 
-    fn join_request(&self, first_start: &FirstStart) -> AddRequest {
-        let identity = self.node.engine().identity();
-        AddRequest {
-            name: identity.name,
-            raft_id: identity.raft_id.0,
-            address: identity.advertise,
-            aim: first_start.join_as.map_or(Aim::Unspecified, Aim::from).into(),
-            replace: true,
-            cluster_id: identity.cluster_id.to_string(),
-        }
-    }
-
-    /// Keeps the health true to the node until the consensus stops, which is said once. Then the process starts again, when it
-    /// can.
-    async fn watch(&self) -> Result<(), Failure> {
+    /// Keeps the health status current until the consensus stops, then restarts the process as soon as possible.
+    async fn monitor(&self) -> Result<(), Failure> {
         let mut leadership = self.node.leadership();
         let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
         let why = tokio::select! {
@@ -298,69 +270,31 @@ impl Member<'_> {
                 Ok(Leadership::Stopped { why }) => why.clone(),
                 _ => "its task has ended".to_owned(),
             },
-            never = self.health.keep(self.node, self.election) => match never {},
+            never = self.health.monitor(self.node, self.config.election_timeout().end) => match never {},
         };
-        error!(
-            why,
-            "the consensus has stopped; this node answers local reads only, and starts again as soon as it can"
-        );
+        error!(why, "the consensus has stopped; this node serves only local reads until it can restart");
         self.health.set(false).await;
         let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
-        Err(restart::when_possible(self.disk, self.dir, self.began, damage.as_deref()).await)
+        Err(restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref()).await)
     }
 }
 
-/// The signals that end a node, and those that do not.
-struct Ends {
-    terminate: Signal,
-    interrupt: Signal,
-    no_hand_over: Signal,
-    harmless: Harmless,
-    /// One of them came.
-    asked: bool,
-}
-
-impl Ends {
-    fn new() -> Result<Ends, Failure> {
-        Ok(Ends {
-            terminate: take(SignalKind::terminate())?,
-            interrupt: take(SignalKind::interrupt())?,
-            no_hand_over: take(SignalKind::user_defined1())?,
-            harmless: Harmless::new()?,
-            asked: false,
-        })
-    }
-
-    /// Waits for the next one; whether leadership is to be handed over.
-    async fn next(&mut self) -> bool {
-        let hand_over = loop {
-            tokio::select! {
-                _ = self.terminate.recv() => break true,
-                _ = self.interrupt.recv() => break true,
-                _ = self.no_hand_over.recv() => break false,
-                signal = self.harmless.next() => {
-                    info!(signal, "this signal has no effect: there is nothing to read again; SIGTERM ends the node");
-                }
-            }
-        };
-        self.asked = true;
-        hand_over
-    }
-}
-
-/// Lets a backup save what it has before the journal that it reads is closed.
-async fn end_runs(runs: Runs) {
+async fn shut_down(
+    node: &Node,
+    health: &Health,
+    runs: Runs,
+    hand_over: bool,
+    signals: &mut ShutdownSignals,
+) -> Result<(), Failure> {
+    // A backup must save its progress before the journal that it reads is closed.
     let _ = tokio::task::spawn_blocking(move || runs.end(BACKUP_LIMIT)).await;
-}
-
-async fn end(node: &Node, health: &Health, hand_over: bool, ends: &mut Ends) -> Result<(), Failure> {
     health.set(false).await;
     tokio::select! {
         stopped = node.shutdown(hand_over) => {
-            stopped.map_err(|error| Failure::new("the node did not end in good order", error, "its directory can be started again"))
+            stopped.map_err(|error| Failure::new("the node did not shut down cleanly", error, "it is safe to restart"))
         }
-        _ = ends.next() => {
-            warn!("asked twice: ending at once");
+        _ = signals.next() => {
+            warn!("asked twice to shut down: exiting immediately");
             Ok(())
         }
     }

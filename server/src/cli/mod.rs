@@ -1,20 +1,16 @@
 //! The command line of `calamus`.
 //!
-//! Contract: what a command found goes to stdout (a table or text for people, one JSON document or JSON lines with
-//! `--json`); progress, logs and errors go to stderr. An error says what happened, why, and what to do next. The exit
-//! code is one of [`Exit`].
+//! Results go to stdout, as text or, with `--json`, as one JSON document or JSON lines. Progress, logs and errors go to
+//! stderr. An error says what happened, why, and what to do next. [`Exit`] lists the exit codes.
 
 mod backup;
-
 mod cluster;
 mod common;
 pub mod data;
 mod dev;
 mod drill;
 mod offline;
-
 mod restore;
-
 mod serve;
 pub mod table;
 mod watch;
@@ -24,7 +20,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use crate::config::Endpoint;
-use crate::config::faults::Door;
+use crate::config::faults::FaultGate;
 pub use crate::failure::{Exit, Failure};
 use crate::process::output;
 pub use common::{ClientArgs, DEFAULT_ENDPOINTS, block_on};
@@ -38,16 +34,16 @@ pub struct Cli {
     command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 done; 1 failed, nothing was changed by it; 2 the command line is malformed; \
-3 the outcome is unknown; 4 the answer is no (key not there, guards did not hold, damage found, \
-a drill not good, not so yet).";
+const EXIT_CODES: &str = "Exit codes: 0 success; 1 failed without changing anything; 2 invalid command line; \
+                          3 outcome unknown; 4 negative result (key not found, guards failed, damage found, \
+                          drill failed, condition not met).";
 
 #[derive(Debug, Subcommand)]
 enum Command {
     Serve(Box<serve::ServeArgs>),
     Dev(dev::DevArgs),
     Drill(Box<drill::DrillArgs>),
-    /// One node of a drill: `serve`, on a disk that the drill may break.
+    /// Runs one node of a drill: `serve` with disk fault injection enabled.
     #[command(hide = true)]
     DrillNode(Box<serve::ServeArgs>),
     Cluster(cluster::ClusterArgs),
@@ -65,32 +61,29 @@ enum Command {
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    // clap ends the process itself for `--help` (0) and for a malformed line (2).
+    // clap exits the process itself for `--help` (0) and for an invalid command line (2).
     let matches = Cli::command()
         .mut_subcommands(|command| match command.get_name() {
-            // Not for clients: an empty list of endpoints must not lead to the default cluster.
+            // Only for `serve`: a client with an empty list of endpoints must not fall back to the default cluster.
             "serve" => crate::config::without_empty_variables(command),
             _ => command,
         })
         .get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let exit = match run(cli.command) {
-        Ok(exit) => exit,
-        Err(failure) => {
-            output::complain(&failure.to_string());
-            failure.exit
-        }
-    };
+    let exit = run(cli.command).unwrap_or_else(|failure| {
+        output::complain(&failure.to_string());
+        failure.exit
+    });
     output::finish();
     exit.into()
 }
 
 fn run(command: Command) -> Result<Exit, Failure> {
     match command {
-        Command::Serve(args) => serve::run(&args, Door::Shut),
+        Command::Serve(args) => serve::run(*args, FaultGate::Shut),
         Command::Dev(args) => dev::run(args),
         Command::Drill(args) => drill::run(&args),
-        Command::DrillNode(args) => serve::run(&args, Door::Open),
+        Command::DrillNode(args) => serve::run(*args, FaultGate::Open),
         Command::Cluster(args) => cluster::run(args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(&args),

@@ -1,4 +1,4 @@
-//! `calamus serve`: one node.
+//! `calamus serve`: sets up logging and runs one node.
 
 use std::io::IsTerminal;
 
@@ -6,27 +6,24 @@ use clap::Args;
 use tracing_subscriber::EnvFilter;
 
 use super::{Exit, Failure};
-use crate::config::NodeConfig;
-use crate::config::faults::Door;
+use crate::config::ServeConfig;
+use crate::config::faults::FaultGate;
 use crate::process::output;
 
-/// Runs one node until SIGTERM or SIGINT (hands leadership over, checkpoints, exits 0); SIGUSR1 ends it without
-/// handing over.
+/// Runs one node.
+///
+/// On SIGTERM or SIGINT the node transfers leadership, writes a checkpoint and exits with code 0. SIGUSR1 does the same
+/// without the transfer.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
     #[command(flatten)]
-    config: NodeConfig,
+    config: ServeConfig,
 }
 
-/// Runs it.
-pub fn run(args: &ServeArgs, door: Door) -> Result<Exit, Failure> {
+pub fn run(args: ServeArgs, gate: FaultGate) -> Result<Exit, Failure> {
     let filter = EnvFilter::try_new(&args.config.log).map_err(|error| {
-        Failure::new(
-            format!("--log `{}` is not a filter", args.config.log),
-            error,
-            "examples: `info`, `debug`, `warn,calamus_replication=debug`",
-        )
-        .with_exit(Exit::Usage)
+        let next = "examples: `info`, `debug`, `warn,calamus_replication=debug`";
+        Failure::new(format!("--log `{}` is not a filter", args.config.log), error, next).with_exit(Exit::Usage)
     })?;
     output::start(|lost, why| format!("calamus: {lost} lines are lost here: {why}"))?;
     tracing_subscriber::fmt()
@@ -34,6 +31,6 @@ pub fn run(args: &ServeArgs, door: Door) -> Result<Exit, Failure> {
         .with_writer(|| output::Log)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
-    crate::serve::run(&args.config, door)?;
+    crate::serve::run_with(args.config, gate)?;
     Ok(Exit::Done)
 }

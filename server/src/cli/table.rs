@@ -1,9 +1,11 @@
-//! Tables for people.
+//! Tables and value formatting for command output.
 
+use calamus_engine::LogId;
 use calamus_proto::v1::{Position, Role};
 use comfy_table::{ContentArrangement, Table, presets};
+use serde_json::{Value, json};
 
-/// A table without frames, wide enough for what is in it.
+/// Creates a borderless table whose cells never wrap.
 pub fn new(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -11,7 +13,7 @@ pub fn new(header: &[&str]) -> Table {
     table
 }
 
-/// What a node is, in one word.
+/// The name of a role.
 pub fn role_word(role: Role) -> &'static str {
     match role {
         Role::Unspecified => "unknown",
@@ -23,12 +25,22 @@ pub fn role_word(role: Role) -> &'static str {
     }
 }
 
-/// A log id as term.index; "-" for none.
+/// Formats a log id as `term.index`, or `-` for `None`.
 pub fn position(position: Option<&Position>) -> String {
-    position.map_or_else(|| "-".to_owned(), |at| format!("{}.{}", at.term, at.index))
+    or_dash(position.map(|at| LogId::new(at.term, at.index)))
 }
 
-/// A number of bytes with three digits and a unit.
+/// Formats a value, or `-` for `None`.
+pub(super) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// A log id as a JSON object, or `null` for `None`.
+pub(super) fn log_id_json(at: impl Into<Option<LogId>>) -> Value {
+    at.into().map_or(Value::Null, |at| json!({ "term": at.term.0, "index": at.index.0 }))
+}
+
+/// Formats a byte count with up to three digits and a binary unit.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;

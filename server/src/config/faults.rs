@@ -1,136 +1,146 @@
-//! Which disk a node is opened on: the real one, or, through the test-only door, one that the environment asks for.
+//! Fault injection for drills and tests, controlled by environment variables.
 //!
-//! The door is open for the nodes of `calamus drill`, which are started by the hidden command `drill-node`, and in builds with the
-//! feature `fault-door`. `calamus serve` of other builds does not look at the environment.
+//! `calamus serve` in a normal build ignores all of these variables. Disk faults are enabled in builds with the feature
+//! `fault-door`, and for the nodes that `calamus drill` starts with the hidden command `drill-node`.
 //!
-//! | variable | meaning |
+//! | variable | disk fault |
 //! | --- | --- |
-//! | `CALAMUS_DISK=losing` | a kill undoes what was written and not synced |
-//! | `CALAMUS_DISK_SYNC_DELAY_MS` | every sync takes this much longer, in milliseconds |
-//! | `CALAMUS_DISK_SPACE_LIMIT` | files may grow by this many bytes together |
-//! | `CALAMUS_DISK_CONTROL` | a file, read four times a second, whose lines change these while the node runs: `sync_delay_ms N`, `space_limit N`, `hang_syncs`, `fail_syncs`; what it does not name is off |
+//! | `CALAMUS_DISK=losing` | killing the process discards unsynced writes |
+//! | `CALAMUS_DISK_SYNC_DELAY_MS` | every sync takes this many milliseconds longer |
+//! | `CALAMUS_DISK_SPACE_LIMIT` | all files together can grow by this many bytes |
+//! | `CALAMUS_DISK_CONTROL` | a file that sets the faults at run time, one per line: `sync_delay_ms N`, `space_limit N`, `hang_syncs`, `fail_syncs`; unlisted faults are off |
+//!
+//! Node faults always need the feature. `CALAMUS_MUTANTS` selects further faults in `calamus_replication`.
+//!
+//! | variable | node fault |
+//! | --- | --- |
+//! | `CALAMUS_PLANTED_KV=shut` | the `Kv` service is disabled; all other services work |
+//! | `CALAMUS_PLANTED_RAFT_ID=kept` | a new directory reuses the raft id that the cluster has for its name |
+//! | `CALAMUS_PLANTED_SPLIT_PERCENT=N` | as the leader, the node keeps N percent in the left page of a split |
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use calamus_engine::env::{Disk, RealDisk};
+use calamus_engine::env::{Disk, LosingDisk, RealDisk};
 
 use crate::failure::Failure;
 
-/// Whether the environment may put a node on another disk than the real one.
+/// How often the control file is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Whether the environment may inject disk faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
-    /// It may not, unless this build is for tests.
+pub enum FaultGate {
+    /// Only in builds for tests.
     Shut,
-    /// It may.
+    /// In any build.
     Open,
 }
 
-/// The disk for this process.
-///
-/// # Errors
-/// When what the environment asks for is not understood.
-pub fn from_environment(door: Door) -> Result<Arc<dyn Disk>, Failure> {
-    if (door == Door::Open || cfg!(feature = "fault-door"))
-        && let Some(disk) = faults::from_environment()?
-    {
-        return Ok(disk);
-    }
-    Ok(Arc::new(RealDisk::new()))
+/// Whether the `Kv` service is disabled.
+#[must_use]
+pub fn kv_is_shut() -> bool {
+    node_fault("CALAMUS_PLANTED_KV").as_deref() == Some("shut")
 }
 
-mod faults {
-    use std::path::PathBuf;
-    use std::sync::Arc;
-    use std::time::Duration;
+/// Whether a node that lost its directory rejoins under its old raft id.
+#[must_use]
+pub fn raft_id_is_kept() -> bool {
+    node_fault("CALAMUS_PLANTED_RAFT_ID").as_deref() == Some("kept")
+}
 
-    use calamus_engine::env::{Disk, LosingDisk};
+/// The injected fill level of the left page of a split, in percent.
+///
+/// # Panics
+/// If the value is not a number from 10 to 90: a test must not silently run without its fault.
+#[must_use]
+pub fn split_percent() -> Option<u8> {
+    let text = node_fault("CALAMUS_PLANTED_SPLIT_PERCENT")?;
+    let percent = text.parse().ok().filter(|percent| (10..=90).contains(percent));
+    Some(percent.unwrap_or_else(|| panic!("CALAMUS_PLANTED_SPLIT_PERCENT=`{text}` is not a number from 10 to 90")))
+}
 
-    use crate::failure::Failure;
+fn node_fault(variable: &str) -> Option<String> {
+    if cfg!(feature = "fault-door") { std::env::var(variable).ok() } else { None }
+}
 
-    /// How often the control file is read.
-    const LOOK: Duration = Duration::from_millis(250);
+/// Returns the disk for this process: the real disk, unless the environment injects faults.
+///
+/// # Errors
+/// If a fault variable has an invalid value.
+pub fn from_environment(gate: FaultGate) -> Result<Arc<dyn Disk>, Failure> {
+    let invalid = |why: String| Failure::new("invalid fault injection setting", why, "see server/src/config/faults.rs");
+    let enabled = gate == FaultGate::Open || cfg!(feature = "fault-door");
+    let disk = match std::env::var("CALAMUS_DISK").ok().filter(|_| enabled).as_deref() {
+        None => return Ok(Arc::new(RealDisk::new())),
+        Some("losing") => LosingDisk::new(),
+        Some(other) => return Err(invalid(format!("CALAMUS_DISK=`{other}`; the only valid value is `losing`"))),
+    };
+    let number = |name| std::env::var(name).ok().map(|text| parse(name, &text)).transpose().map_err(invalid);
+    let faults = DiskFaults {
+        sync_delay: Duration::from_millis(number("CALAMUS_DISK_SYNC_DELAY_MS")?.unwrap_or(0)),
+        space_limit: number("CALAMUS_DISK_SPACE_LIMIT")?,
+        ..DiskFaults::default()
+    };
+    faults.set(&disk);
+    if let Ok(file) = std::env::var("CALAMUS_DISK_CONTROL") {
+        let disk = disk.clone();
+        std::thread::spawn(move || follow(&disk, &file, faults));
+    }
+    Ok(Arc::new(disk))
+}
 
-    /// What goes wrong on the disk.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    struct Trouble {
-        sync_delay: Duration,
-        space_limit: Option<u64>,
-        hang_syncs: bool,
-        fail_syncs: bool,
+/// The disk faults that can change at run time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct DiskFaults {
+    sync_delay: Duration,
+    space_limit: Option<u64>,
+    hang_syncs: bool,
+    fail_syncs: bool,
+}
+
+impl DiskFaults {
+    fn set(&self, disk: &LosingDisk) {
+        disk.set_sync_delay(self.sync_delay);
+        disk.set_space_limit(self.space_limit);
+        disk.hang_syncs(self.hang_syncs);
+        disk.fail_syncs(self.fail_syncs);
     }
 
-    impl Trouble {
-        fn set(&self, disk: &LosingDisk) {
-            disk.set_sync_delay(self.sync_delay);
-            disk.set_space_limit(self.space_limit);
-            disk.hang_syncs(self.hang_syncs);
-            disk.fail_syncs(self.fail_syncs);
-        }
-
-        fn parse(text: &str) -> Result<Trouble, String> {
-            let mut trouble = Trouble::default();
-            for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
-                let (word, number) = line.split_once(' ').unwrap_or((line, ""));
-                match word {
-                    "sync_delay_ms" => trouble.sync_delay = Duration::from_millis(parse(word, number)?),
-                    "space_limit" => trouble.space_limit = Some(parse(word, number)?),
-                    "hang_syncs" => trouble.hang_syncs = true,
-                    "fail_syncs" => trouble.fail_syncs = true,
-                    _ => return Err(format!("there is no `{word}`")),
-                }
+    fn parse(text: &str) -> Result<DiskFaults, String> {
+        let mut faults = DiskFaults::default();
+        for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let (word, number) = line.split_once(' ').unwrap_or((line, ""));
+            match word {
+                "sync_delay_ms" => faults.sync_delay = Duration::from_millis(parse(word, number)?),
+                "space_limit" => faults.space_limit = Some(parse(word, number)?),
+                "hang_syncs" => faults.hang_syncs = true,
+                "fail_syncs" => faults.fail_syncs = true,
+                _ => return Err(format!("unknown fault `{word}`")),
             }
-            Ok(trouble)
         }
+        Ok(faults)
     }
+}
 
-    fn parse(name: &str, text: &str) -> Result<u64, String> {
-        text.trim().parse().map_err(|_| format!("{name}: `{text}` is not a whole number"))
-    }
+fn parse(name: &str, text: &str) -> Result<u64, String> {
+    text.trim().parse().map_err(|_| format!("{name}: `{text}` is not a whole number"))
+}
 
-    fn number(name: &str) -> Result<Option<u64>, Failure> {
-        let found = std::env::var(name).ok().map(|text| parse(name, &text)).transpose();
-        found.map_err(|why| Failure::new("the fault door is not understood", why, "see server/src/disk.rs"))
-    }
-
-    pub(super) fn from_environment() -> Result<Option<Arc<dyn Disk>>, Failure> {
-        match std::env::var("CALAMUS_DISK").as_deref() {
-            Err(_) => return Ok(None),
-            Ok("losing") => {}
-            Ok(other) => {
-                let why = format!("CALAMUS_DISK=`{other}`; there is only `losing`");
-                return Err(Failure::new("the fault door is not understood", why, "see server/src/disk.rs"));
+/// Polls the control file until the process exits. Faults are applied only when they change, because setting the space
+/// limit resets its countdown.
+fn follow(disk: &LosingDisk, file: &str, mut now: DiskFaults) {
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        let Ok(text) = std::fs::read_to_string(file) else { continue };
+        match DiskFaults::parse(&text) {
+            Ok(wanted) if wanted != now => {
+                tracing::warn!(?wanted, "the injected disk faults changed");
+                wanted.set(disk);
+                now = wanted;
             }
-        }
-        let disk = LosingDisk::new();
-        let trouble = Trouble {
-            sync_delay: Duration::from_millis(number("CALAMUS_DISK_SYNC_DELAY_MS")?.unwrap_or(0)),
-            space_limit: number("CALAMUS_DISK_SPACE_LIMIT")?,
-            ..Trouble::default()
-        };
-        trouble.set(&disk);
-        if let Ok(file) = std::env::var("CALAMUS_DISK_CONTROL") {
-            let disk = disk.clone();
-            std::thread::spawn(move || follow(&disk, &PathBuf::from(file), trouble));
-        }
-        Ok(Some(Arc::new(disk)))
-    }
-
-    /// Does what the control file says, as it changes, for as long as the process lives. A limit of space is set anew
-    /// only when the file changes, because it counts down.
-    fn follow(disk: &LosingDisk, file: &PathBuf, start: Trouble) {
-        let mut now = start;
-        loop {
-            std::thread::sleep(LOOK);
-            let Ok(text) = std::fs::read_to_string(file) else { continue };
-            match Trouble::parse(&text) {
-                Ok(wanted) if wanted != now => {
-                    tracing::warn!(?wanted, "the fault door changes");
-                    wanted.set(disk);
-                    now = wanted;
-                }
-                Ok(_) => {}
-                Err(why) => tracing::warn!(file = %file.display(), why, "the control file is not understood"),
-            }
+            Ok(_) => {}
+            Err(why) => tracing::warn!(file, why, "the control file is invalid"),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What stands in a node's configuration file (`calamus serve --config FILE`): what has a structure, and so does not fit into
-//! flags. Everything else is a flag or a variable, see [`crate::config`].
+//! The configuration file of a node (`calamus serve --config FILE`). It holds the structured settings that do not fit
+//! into flags; see [`crate::config`] for the rest.
 //!
 //! ```toml
 //! [backup.targets.cold]
@@ -13,9 +13,9 @@
 //! url = "file:///var/backups/calamus"
 //! ```
 //!
-//! A target is a place that this node may write backups to, under a name. A client names a target, never a place: so it
-//! cannot make a node write anywhere. What is not understood is refused before the node's directory is touched. There is no
-//! file by default.
+//! A target is a named location for this node's backups. Clients can only name targets, so they cannot make a node
+//! write to an arbitrary location. An invalid file is rejected before the node's directory is touched. There is no
+//! default file.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -23,6 +23,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde::de::Error;
 
 use crate::backup::place::PlaceUrl;
 use crate::config::node_name;
@@ -32,51 +33,51 @@ use crate::failure::Failure;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// What is said of backups.
+    /// The `[backup]` table.
     #[serde(default)]
     pub backup: BackupSettings,
 }
 
-/// What is said of backups.
+/// The `[backup]` table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSettings {
-    /// Places that backups may go to, by name.
+    /// The backup targets, by name.
     #[serde(default)]
     pub targets: BTreeMap<String, TargetSettings>,
 }
 
-/// A place that backups may go to.
+/// One backup target.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetSettings {
-    /// Where it is.
+    /// The directory or bucket.
     #[serde(deserialize_with = "place")]
     pub url: PlaceUrl,
-    /// How often a full backup is made there; not by schedule if it is not said.
+    /// The interval between scheduled full backups; `None` schedules none.
     #[serde(default, deserialize_with = "duration")]
     pub full_every: Option<Duration>,
-    /// How often what was committed since is added; not by schedule if it is not said.
+    /// The interval between scheduled incremental backups; `None` schedules none.
     #[serde(default, deserialize_with = "duration")]
     pub incremental_every: Option<Duration>,
-    /// How much a backup by schedule copies at most, in MiB a second; without a bound if it is not said.
+    /// The rate limit for scheduled backups, in MiB per second; `None` means no limit.
     #[serde(default)]
     pub limit_mib_s: Option<NonZeroU32>,
 }
 
-/// When backups are made without being asked for.
+/// The backup schedule of one target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScheduleSettings {
-    /// The time between two full ones.
+    /// The interval between full backups.
     pub full_every: Option<Duration>,
-    /// The time between two of any kind.
+    /// The interval between backups of any kind.
     pub incremental_every: Option<Duration>,
-    /// How many bytes a second are copied at most.
+    /// The rate limit.
     pub bytes_per_second: Option<u64>,
 }
 
 impl TargetSettings {
-    /// When backups are made there.
+    /// The schedule of this target.
     #[must_use]
     pub fn schedule(&self) -> ScheduleSettings {
         ScheduleSettings {
@@ -88,7 +89,7 @@ impl TargetSettings {
 }
 
 impl ScheduleSettings {
-    /// Whether there is anything to do.
+    /// Whether any backup is scheduled.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.full_every.is_some() || self.incremental_every.is_some()
@@ -99,44 +100,38 @@ fn duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<
     let text = String::deserialize(deserializer)?;
     match humantime::parse_duration(&text) {
         Ok(every) if every >= Duration::from_secs(1) => Ok(Some(every)),
-        Ok(_) => Err(serde::de::Error::custom(format!("`{text}` is less than a second"))),
+        Ok(_) => Err(Error::custom(format!("`{text}` is less than a second"))),
         Err(error) => {
-            Err(serde::de::Error::custom(format!("`{text}` is no time: {error}; as in 1week, 1day, 1h, 30m")))
+            Err(Error::custom(format!("`{text}` is not a duration: {error}; examples: 1week, 1day, 1h, 30m")))
         }
     }
 }
 
 fn place<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<PlaceUrl, D::Error> {
-    let place: PlaceUrl = String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)?;
+    let place: PlaceUrl = String::deserialize(deserializer)?.parse().map_err(Error::custom)?;
     match place.directory() {
-        Some(path) if path.is_relative() => Err(serde::de::Error::custom(format!(
-            "`{place}` depends on where the node is started; write the whole path of a directory"
-        ))),
+        Some(path) if path.is_relative() => {
+            Err(Error::custom(format!("`{place}` is relative to the working directory; use an absolute path")))
+        }
         _ => Ok(place),
     }
 }
 
 impl Settings {
-    /// Reads a file; no file says nothing.
+    /// Reads `file`, or returns the defaults for `None`.
     ///
     /// # Errors
-    /// When it cannot be read, or says what is not understood.
+    /// If the file is unreadable or invalid.
     pub fn read(file: Option<&Path>) -> Result<Settings, Failure> {
         let Some(file) = file else { return Ok(Settings::default()) };
         let bytes = std::fs::read(file).map_err(|error| {
-            Failure::new(
-                format!("cannot read the configuration {}", file.display()),
-                error,
-                "check the path given to --config, and its permissions",
-            )
+            let what = format!("cannot read the configuration {}", file.display());
+            Failure::new(what, error, "check the path given to --config, and its permissions")
         })?;
-        text_of(&bytes).and_then(|text| Settings::parse(&text)).map_err(|why| {
-            Failure::new(
-                format!("the configuration {} is not understood", file.display()),
-                why,
-                "correct it; as an example, a file with the lines `[backup.targets.cold]` and `url = \"s3://cold/calamus\"` is \
-                 complete, and docs/operations/backup.md says what else may stand there",
-            )
+        decode_text(&bytes).and_then(|text| Settings::parse(&text)).map_err(|why| {
+            let next = "correct the file; a minimal example has the lines `[backup.targets.cold]` and \
+                        `url = \"s3://cold/calamus\"`, and docs/operations/backup.md lists all settings";
+            Failure::new(format!("the configuration {} is invalid", file.display()), why, next)
         })
     }
 
@@ -150,15 +145,15 @@ impl Settings {
     }
 }
 
-/// The text of a file, however an editor has saved it: as UTF-8 or as UTF-16, with a mark of that in front or without. A
-/// setting has no character 0, so bytes of 0 say which half of a UTF-16 character comes first.
-fn text_of(bytes: &[u8]) -> Result<String, String> {
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character, so the position of a
+/// zero byte reveals the UTF-16 byte order.
+fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let units = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks(2).map(|pair| unit([pair[0], pair.get(1).copied().unwrap_or(0)])).collect();
-        String::from_utf16(&units).map_err(|_| "it is saved as UTF-16, and damaged; save it as UTF-8".to_owned())
+        String::from_utf16(&units).map_err(|_| "the file is invalid UTF-16; save it as UTF-8".to_owned())
     };
     match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => text_of(rest),
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_text(rest),
         [0xff, 0xfe, rest @ ..] => units(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => units(rest, u16::from_be_bytes),
         [1..=255, 0, ..] => units(bytes, u16::from_le_bytes),
@@ -188,11 +183,11 @@ mod tests {
             [b"\xfe\xff".to_vec(), wide(u16::to_be_bytes)].concat(),
         ];
         for bytes in saved {
-            assert_eq!(text_of(&bytes).as_deref(), Ok(text));
+            assert_eq!(decode_text(&bytes).as_deref(), Ok(text));
         }
         assert!(Settings::parse(text).unwrap().backup.targets.contains_key("cold"));
-        assert_eq!(text_of(b""), Ok(String::new()));
-        let why = text_of(b"a = 1\nb = \"\xe4\"").unwrap_err();
+        assert_eq!(decode_text(b""), Ok(String::new()));
+        let why = decode_text(b"a = 1\nb = \"\xe4\"").unwrap_err();
         assert!(why.contains("line 2") && why.contains("UTF-8"), "{why}");
     }
 
@@ -207,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_is_said_in_words() {
+    fn a_schedule_accepts_durations_with_units() {
         let text = "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1week\"\nincremental_every = \"1h 30m\"\n\
                     limit_mib_s = 3";
         let schedule = Settings::parse(text).unwrap().backup.targets["a"].schedule();
@@ -221,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_and_named() {
+    fn the_error_names_the_invalid_setting() {
         for (text, named) in [
             ("backup", "expected"),
             ("[backups]", "backups"),
             ("[backup.targets.a]\nurl = \"s3://b\"\nspeed = 1", "speed"),
             ("[backup.targets.a]", "url"),
             ("[backup.targets.a]\nurl = \"gs://b\"", "gs"),
-            ("[backup.targets.a]\nurl = \"backups\"", "whole path"),
+            ("[backup.targets.a]\nurl = \"backups\"", "absolute path"),
             ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"often\"", "often"),
             ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"0s\"", "less than a second"),
             ("[backup.targets.a]\nurl = \"/a\"\nlimit_mib_s = 0", "limit_mib_s"),

@@ -1,31 +1,33 @@
-//! What a node is told when it starts: flags first, then the environment, then what its directory remembers.
+//! The configuration of a node. Flags override the environment, which overrides the values stored in the directory.
 //!
-//! A directory remembers its identity: name, listen address and advertised address stand in `node.meta`. So only the
-//! first start needs more than `--dir`; later flags move the addresses, and a name that differs is refused.
+//! `node.meta` stores the name, the listen address and the advertised address, so only the first start needs more than
+//! `--dir`. On later starts, flags can change the addresses, but a different name is rejected.
 
 mod endpoint;
 pub mod faults;
 pub mod file;
+
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use calamus_engine::SpaceOptions;
 use calamus_proto::v1::Aim;
 use calamus_replication::network::reach::Reach;
 use clap::builder::{FalseyValueParser, Resettable};
-use clap::{Arg, Args, Command, ValueEnum};
+use clap::{Arg, ArgAction, Args, Command, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 use crate::seeding::SeedWish;
 pub use endpoint::Endpoint;
+pub(crate) use endpoint::EndpointList;
 
-/// What is logged by default: the consensus library speaks of every retry, and what matters of it is logged by us.
+/// The default log filter. It silences openraft, which logs every retry; Calamus logs the important events itself.
 pub const DEFAULT_LOG: &str = "info,openraft=error";
 
-/// What a node is to be in a cluster.
+/// The intended role of a joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinAs {
@@ -33,7 +35,7 @@ pub enum JoinAs {
     Voter,
     /// A learner until it is promoted.
     Learner,
-    /// One that never votes.
+    /// A member that never votes.
     Observer,
 }
 
@@ -53,103 +55,107 @@ pub struct NodeConfig {
     /// The directory of this node: its data, journal and identity.
     #[arg(long, env = "CALAMUS_DIR", value_name = "DIR")]
     pub dir: PathBuf,
-    /// What to call this node. Needed at the first start only.
+    /// The name of this node. Required on the first start only.
     #[arg(long, env = "CALAMUS_NAME", value_parser = node_name, value_name = "NAME")]
     pub name: Option<String>,
-    /// Where to listen. Needed at the first start only; port 0 takes a free port and keeps it.
+    /// The address to listen on. Required on the first start only. Port 0 picks a free port, which later starts reuse.
     #[arg(long, env = "CALAMUS_LISTEN", value_name = "HOST:PORT")]
     pub listen: Option<Endpoint>,
-    /// Where the other nodes and the clients reach this node, if that is not where it listens.
+    /// The address at which other nodes and clients reach this node, if it differs from --listen.
     #[arg(long, env = "CALAMUS_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<Endpoint>,
-    /// First start: make a new cluster with this node as its only voter.
+    /// On the first start, create a new cluster with this node as its only voter.
     #[arg(long, env = "CALAMUS_BOOTSTRAP", value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
-    /// Where a node of the cluster is; several, if said several times or with commas. First start: join that cluster; a node whose
-    /// directory was lost comes back so, under its old name. Later starts: look for the other nodes there too, which is needed
-    /// once when all nodes have new addresses.
-    #[arg(id = "join", long = "join", env = "CALAMUS_JOIN", value_name = "HOST:PORT")]
-    pub join_lists: Vec<Hosts>,
-    /// A node to join, for a program that sets it itself. [`Self::hosts`] has it before those of `--join`.
-    #[arg(skip)]
+    /// The address of a cluster member. `calamus serve` accepts several, separated by commas or as repeated flags.
+    ///
+    /// On the first start, the node joins that cluster. A node that lost its directory rejoins this way under its old
+    /// name. On later starts, the node also looks for its peers there; this is needed once after all addresses change.
+    #[arg(long, env = "CALAMUS_JOIN", value_name = "HOST:PORT")]
     pub join: Option<Endpoint>,
-    /// First start with --join: what this node is to be. A voter is a learner until it has caught up; a learner stays one until
-    /// `calamus cluster promote`; an observer never votes. By default what the node of the same name was that it replaces, or
-    /// else a voter.
+    /// The role of this node when it first joins.
+    ///
+    /// A voter starts as a learner until it has caught up. A learner waits for `calamus cluster promote`. An observer
+    /// never votes. The default is the role of the replaced member with the same name, or otherwise voter.
     #[arg(long = "as", env = "CALAMUS_AS", value_name = "ROLE")]
     pub join_as: Option<JoinAs>,
-    /// What to fill this node from, if it is new or too far behind: `any` (the follower that lags least), `leader`,
-    /// `node:NAME`, or `backup:TARGET` for the newest backups in a target of --config, or `backup:PLACE` for a directory or
-    /// a bucket. Where that fails, another node is taken.
+    /// The source to seed this node from when it is new or lags too far.
+    ///
+    /// One of `any` (the follower that lags least), `leader`, `node:NAME`, `backup:TARGET` (the newest backups in a
+    /// target from --config) or `backup:PLACE` (a directory or bucket). If the source fails, another node is used.
     #[arg(long, env = "CALAMUS_SEED_FROM", value_name = "WHAT")]
     pub seed_from: Option<SeedWish>,
-    /// How much this node sends to nodes that are filled from it, all together, in MiB a second; 0 is no limit.
+    /// The total rate at which this node seeds other nodes, in MiB per second; 0 means no limit.
     #[arg(long, env = "CALAMUS_SEED_MIB_S", default_value_t = 0, value_name = "MIB")]
     pub seed_mib_s: u32,
-    /// How much journal this node keeps for nodes that are filled, in MiB: as their source, and as the leader, which sends what
-    /// was committed meanwhile. More than is written while a node is filled: else it is filled once more.
-    /// The same bound holds for the journal that is kept for the next backup.
+    /// The maximum journal size that this node retains for a seeding, as its source or as the leader, in MiB.
+    ///
+    /// Choose more than the cluster writes during one seeding, or the seeding repeats. The same limit applies to the
+    /// journal retained for the next backup.
     #[arg(long, env = "CALAMUS_SEED_HOLD_MIB", default_value_t = 8192, value_parser = clap::value_parser!(u32).range(64..), value_name = "MIB")]
     pub seed_hold_mib: u32,
-    /// This directory was moved to another disk on purpose, and its original neither runs nor ran since. Needed once; a
-    /// rename within a file system needs it not. A copy is refused otherwise, because two directories must never vote as
-    /// one node. On NFS and XFS of version 4 it may be needed whenever the volume is attached again: there, set the variable for
-    /// good, and never start a copy.
+    /// Confirm that this directory was moved to another disk on purpose, and that the original has not run since.
+    ///
+    /// Needed once. Not needed after a rename within one file system. Without this flag a copied directory is rejected,
+    /// because two directories must never vote as one node. NFS and XFS version 4 may need it after every remount. In
+    /// that case, set the variable permanently and never start a copy.
     #[arg(long, env = "CALAMUS_DIRECTORY_WAS_MOVED", value_parser = FalseyValueParser::new())]
     pub directory_was_moved: bool,
-    /// How long a first start looks for the node after --join, in seconds: both may be starting at once.
+    /// How long the first start waits for a --join address to respond, in seconds. The other node may still be
+    /// starting.
     #[arg(long, env = "CALAMUS_JOIN_WAIT_S", default_value_t = 15, value_name = "S")]
     pub join_wait_s: u32,
-    /// For tests only: connect to the node called NAME there, in place of the address that it advertises. Several times for
-    /// several nodes. A test puts a relay in between, to break or slow that one way.
-    #[arg(long, hide = true, value_parser = way, value_name = "NAME=HOST:PORT")]
+    /// For tests only: connect to the node NAME at this address instead of its advertised address. Can be repeated.
+    /// Tests use it to insert a relay that breaks or slows one link.
+    #[arg(long, hide = true, value_parser = reach_entry, value_name = "NAME=HOST:PORT")]
     pub reach: Vec<(String, Endpoint)>,
-    /// Threads of the runtime that serves requests and consensus; 1 runs all of it on one thread. By default half of the
-    /// processors: the journal, checkpoints and long work have threads of their own, and each wake-up between threads
-    /// costs a lone client more than a second thread gives it.
+    /// The number of threads that run requests and the consensus.
+    ///
+    /// The default is half of the processors. The journal, checkpoints and long jobs have their own threads, and for a
+    /// single client, cross-thread wake-ups cost more than a second thread gains.
     #[arg(long, env = "CALAMUS_WORKERS", default_value_t = default_workers(), value_parser = clap::value_parser!(u8).range(1..=64), value_name = "N")]
     pub workers: u8,
-    /// Start a checkpoint when this much journal lies above the last one, in MiB.
+    /// Start a checkpoint when the journal has grown by this much since the last checkpoint, in MiB.
     #[arg(long, env = "CALAMUS_CHECKPOINT_MIB", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
     pub checkpoint_mib: u32,
-    /// Keep at least this much journal below the checkpoint for nodes that are behind, in MiB.
+    /// Retain at least this much checkpointed journal for lagging nodes, in MiB.
     #[arg(long, env = "CALAMUS_RETENTION_MIB", default_value_t = 256, value_name = "MIB")]
     pub retention_mib: u32,
-    /// Memory for page versions, in MiB: what is committed and not yet in the data file, and what old snapshots still see.
+    /// Memory for page versions, in MiB. It holds committed pages that are not in the data file yet, and pages that old
+    /// snapshots still read.
     #[arg(long, env = "CALAMUS_VERSIONS_MIB", default_value_t = 256, value_parser = clap::value_parser!(u32).range(4..), value_name = "MIB")]
     pub versions_mib: u32,
-    /// How much the scrub reads from the disk at most, in MiB a second; 0 turns it off.
+    /// The maximum read rate of the scrub, in MiB per second; 0 disables the scrub.
     #[arg(long, env = "CALAMUS_SCRUB_MIB_S", default_value_t = 16, value_name = "MIB")]
     pub scrub_mib_s: u32,
-    /// How long the scrub takes to read everything once, in seconds, unless that is more than --scrub-mib-s allows. Damage
-    /// is found within so long.
+    /// The duration of one full scrub pass, in seconds, unless --scrub-mib-s slows it further. Damage is found within
+    /// one pass.
     #[arg(long, env = "CALAMUS_SCRUB_PASS_S", default_value_t = 86_400, value_parser = clap::value_parser!(u32).range(1..), value_name = "S")]
     pub scrub_pass_s: u32,
-    /// Space that is taken ahead of time in the directory, in MiB, so that this node can finish what it has accepted when the
-    /// disk is full. Less than 192 is not enough for a segment of the journal and a large transaction.
+    /// Disk space to preallocate so that this node can finish accepted writes on a full disk, in MiB. A journal segment
+    /// and a large transaction need at least 192.
     #[arg(long, env = "CALAMUS_RESERVE_MIB", default_value_t = 256, value_name = "MIB")]
     pub reserve_mib: u32,
-    /// The low mark: take only deletes and drops when less than this is free on the disk beside the reserve, in MiB.
+    /// The low mark: accept only deletes and drops when free space, excluding the reserve, falls below this, in MiB.
     #[arg(long, env = "CALAMUS_SPACE_LOW_MIB", default_value_t = 128, value_name = "MIB")]
     pub space_low_mib: u32,
-    /// The high mark: take nothing that grows when less than this is free on the disk beside the reserve, in MiB. Not below
-    /// the low mark.
+    /// The high mark: reject writes that grow the database when free space, excluding the reserve, falls below this, in
+    /// MiB. Must be at least the low mark.
     #[arg(long, env = "CALAMUS_SPACE_HIGH_MIB", default_value_t = 512, value_name = "MIB")]
     pub space_high_mib: u32,
-    /// Shortest wait for a leader before an election, in milliseconds; the longest is twice that.
+    /// The minimum election timeout, in milliseconds. The maximum is twice this value.
     #[arg(long, env = "CALAMUS_ELECTION_TIMEOUT_MS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(50..=60_000), value_name = "MS")]
     pub election_timeout_ms: u32,
-    /// A file in TOML with what is too long for flags: the places that backups may go to. See docs/operations/backup.md.
+    /// A TOML file that defines backup targets and schedules. See docs/operations/backup.md.
     #[arg(long, env = "CALAMUS_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// What to log to stderr: `info`, or `warn,calamus_replication=debug`, ...
+    /// The filter for the log on stderr, such as `info` or `warn,calamus_replication=debug`.
     #[arg(long, env = "CALAMUS_LOG", default_value = DEFAULT_LOG, value_name = "FILTER")]
     pub log: String,
 }
 
-/// The same command, for which a variable that is set to nothing is not set: `CALAMUS_NAME=${NAME:-}` in a file of Compose.
-#[must_use]
-pub fn without_empty_variables(command: Command) -> Command {
+/// Makes `command` treat empty environment variables as unset, as from `CALAMUS_NAME=${NAME:-}` in a Compose file.
+pub(crate) fn without_empty_variables(command: Command) -> Command {
     let is_empty =
         |arg: &Arg| arg.get_env().is_some_and(|name| std::env::var_os(name).is_some_and(|value| value.is_empty()));
     command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
@@ -160,41 +166,56 @@ fn default_workers() -> u8 {
     u8::try_from((processors / 2).clamp(1, 64)).expect("at most 64")
 }
 
-/// What one `--join` names. An empty text names nobody: a variable that is set to nothing is as one that is not set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hosts(Vec<Endpoint>);
+/// A [`NodeConfig`] with any number of `--join` addresses.
+///
+/// New flags go here. Programs build `NodeConfig` with struct literals, so it cannot gain fields.
+#[derive(Clone, Debug, Args)]
+#[command(mut_arg("join", |join| join.action(ArgAction::Append).value_parser(Endpoint::list)))]
+pub(crate) struct ServeConfig {
+    /// `from_global` reads the flag without declaring it again. This field must come first: it consumes the lists, which
+    /// `node.join` could not hold.
+    #[arg(id = "join", from_global)]
+    join_lists: Vec<EndpointList>,
+    #[command(flatten)]
+    pub node: NodeConfig,
+}
 
-impl FromStr for Hosts {
-    type Err = <Endpoint as FromStr>::Err;
+impl Deref for ServeConfig {
+    type Target = NodeConfig;
 
-    fn from_str(text: &str) -> Result<Hosts, Self::Err> {
-        Endpoint::list(text).map(Hosts)
+    fn deref(&self) -> &NodeConfig {
+        &self.node
     }
 }
 
-impl NodeConfig {
-    /// Where other nodes are, as `--join` says: HOST:PORT each, in its order.
-    #[must_use]
+impl ServeConfig {
+    pub fn new(node: &NodeConfig) -> ServeConfig {
+        ServeConfig { join_lists: Vec::new(), node: node.clone() }
+    }
+
+    /// The `--join` addresses in their given order, without duplicates.
     pub fn hosts(&self) -> Vec<String> {
-        let mut hosts: Vec<String> = Vec::new();
-        for host in self.join.iter().chain(self.join_lists.iter().flat_map(|hosts| &hosts.0)).map(ToString::to_string) {
+        let mut hosts = Vec::new();
+        for host in self.join.iter().chain(self.join_lists.iter().flatten()).map(ToString::to_string) {
             if !hosts.contains(&host) {
                 hosts.push(host);
             }
         }
         hosts
     }
+}
 
-    /// How much of the disk is kept, and when what is refused.
+impl NodeConfig {
+    /// The reserve and the free space marks for the engine.
     ///
     /// # Errors
-    /// When the marks are the wrong way round.
+    /// If the high mark is below the low mark.
     pub fn space(&self) -> Result<SpaceOptions, Failure> {
         if self.space_high_mib < self.space_low_mib {
             return Err(Failure::new(
-                "the marks of free space are the wrong way round",
-                format!("the high mark is {} MiB, the low one {} MiB", self.space_high_mib, self.space_low_mib),
-                "--space-high-mib is where growth is refused, and must not be below --space-low-mib, where all but deletes is",
+                "the free space marks are the wrong way round",
+                format!("the high mark is {} MiB, the low mark {} MiB", self.space_high_mib, self.space_low_mib),
+                "set --space-high-mib (rejects growth) to at least --space-low-mib (rejects all but deletes)",
             ));
         }
         let bytes = |mib: u32| u64::from(mib) << 20;
@@ -205,57 +226,58 @@ impl NodeConfig {
         Ok(space)
     }
 
-    /// Other ways to nodes than where they say that they are.
+    /// The address overrides from `--reach`.
     ///
     /// # Errors
-    /// When there are two to one node.
+    /// If a node is listed twice.
     pub fn reach(&self) -> Result<Reach, Failure> {
-        let mut ways = BTreeMap::new();
+        let mut overrides = BTreeMap::new();
         for (name, address) in &self.reach {
-            if ways.insert(name.clone(), address.to_string()).is_some() {
-                let why = format!("there are two ways to {name}");
-                return Err(Failure::new("cannot use --reach", why, "give each node once"));
+            if overrides.insert(name.clone(), address.to_string()).is_some() {
+                return Err(Failure::new(
+                    "cannot use --reach",
+                    format!("{name} is listed twice"),
+                    "list each node once",
+                ));
             }
         }
-        Ok(Reach::new(ways))
+        Ok(Reach::new(overrides))
     }
 
-    /// The range from which a wait for a leader is drawn.
+    /// The range from which each election timeout is drawn.
     #[must_use]
     pub fn election_timeout(&self) -> std::ops::Range<Duration> {
         let least = Duration::from_millis(u64::from(self.election_timeout_ms));
         least..2 * least
     }
 
-    /// The time between two heartbeats: a fifth of the shortest wait, so that four may be lost.
+    /// The heartbeat interval: a fifth of the minimum election timeout, so that four heartbeats can be lost.
     #[must_use]
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(u64::from(self.election_timeout_ms / 5))
     }
 }
 
-/// NAME=HOST:PORT.
-fn way(text: &str) -> Result<(String, Endpoint), String> {
+/// Parses `NAME=HOST:PORT`.
+fn reach_entry(text: &str) -> Result<(String, Endpoint), String> {
     let (name, address) =
         text.split_once('=').ok_or_else(|| format!("`{text}` is not NAME=HOST:PORT: there is no `=`"))?;
     Ok((node_name(name)?, address.parse()?))
 }
 
-/// The most bytes of a node name.
+/// The maximum length of a node name.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
 
-/// Checks a node name: it stands in `node.meta`, in tables and in paths.
+/// Validates a node name. Names appear in `node.meta`, in tables and in paths.
 pub fn node_name(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > MAX_NODE_NAME_BYTES {
         return Err(format!("a node name has 1 to {MAX_NODE_NAME_BYTES} characters, this one has {}", text.len()));
     }
     match text.chars().find(|c| !allowed(*c)) {
-        None if text.starts_with('.') => Err("a node name does not start with a dot".to_owned()),
+        None if text.starts_with('.') => Err("a node name must not start with a dot".to_owned()),
         None => Ok(text.to_owned()),
-        Some(c) => {
-            Err(format!("a node name is made of letters, digits, `-`, `_` and `.`; `{}` is not", c.escape_default()))
-        }
+        Some(c) => Err(format!("a node name allows letters, digits, `-`, `_` and `.`, not `{}`", c.escape_default())),
     }
 }
 
@@ -264,27 +286,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_names_a_node_and_an_address() {
+    fn a_reach_entry_names_a_node_and_an_address() {
         let address: Endpoint = "127.0.0.1:1".parse().unwrap();
-        assert_eq!(way("n2=127.0.0.1:1"), Ok(("n2".to_owned(), address)));
+        assert_eq!(reach_entry("n2=127.0.0.1:1"), Ok(("n2".to_owned(), address)));
         for bad in ["n2", "=127.0.0.1:1", "n2=", "n2=nowhere", "a b=127.0.0.1:1"] {
-            assert!(way(bad).is_err(), "{bad}");
+            assert!(reach_entry(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn several_nodes_to_join_are_written_in_any_way() {
-        let named =
-            |text: &str| text.parse::<Hosts>().map(|hosts| hosts.0.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert_eq!(named(""), Ok(Vec::new()));
+    fn join_accepts_lists_and_repeated_flags() {
+        let hosts = |flags: &[&str]| {
+            let command = ServeConfig::augment_args(Command::new("serve"));
+            let matches = command.try_get_matches_from([&["serve", "--dir", "d"], flags].concat()).ok()?;
+            Some(<ServeConfig as clap::FromArgMatches>::from_arg_matches(&matches).unwrap().hosts())
+        };
+        assert_eq!(hosts(&["--join", ""]), Some(Vec::new()));
         for list in ["a:1,b:2", " a:1, b:2,", "a:1 b:2", "a:1;\nb:2\n"] {
-            assert_eq!(named(list).unwrap(), ["a:1", "b:2"], "{list:?}");
+            assert_eq!(hosts(&["--join", list]).unwrap(), ["a:1", "b:2"], "{list:?}");
         }
-        assert!(named("a:1,b").is_err());
+        assert_eq!(hosts(&["--join", "b:2", "--join", "a:1,b:2"]).unwrap(), ["b:2", "a:1"]);
+        assert_eq!(hosts(&["--join", "a:1,b"]), None);
     }
 
     #[test]
-    fn names() {
+    fn node_names_are_validated() {
         for good in ["n1", "db-3.eu_west", "A"] {
             assert_eq!(node_name(good).as_deref(), Ok(good));
         }

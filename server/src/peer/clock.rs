@@ -1,13 +1,13 @@
-//! The time of day as a node uses it: its machine's clock, unless a majority of the members agree on another time.
+//! The wall clock of a node: its machine's clock, unless a majority of the members agree on a different time.
 //!
-//! Records, backups and schedules are dated by it, so one wrong clock among three dates nothing wrongly. Nothing that keeps
-//! data safe depends on it. A node asks the other members for their clocks, and carries each answer forward by its own monotonic
-//! clock. So a member that is down still counts with its last answer.
+//! Records, backups and schedules use this clock, so one wrong clock among three causes no wrong timestamps. Data
+//! safety never depends on it. A node polls the clocks of the other members and advances each reading with its own
+//! monotonic clock. A member that is down therefore still counts with its last reading.
 //!
-//! Where no majority can correct it (one node, or most clocks wrong), records get the wrong time. When the clock is set back, the
-//! leader commits an entry to the tree `$clock` at once, and deletes it when the time is where it was. One of the two marks the
-//! correction. Without it, a restore could not tell whether the wrongly dated records came before or after
-//! a moment between the correction and the next write.
+//! Without a correct majority (a single node, or mostly wrong clocks), records get wrong timestamps. When the clock is
+//! then set back, the leader immediately commits an entry to the tree `$clock`. It deletes the entry when the clock
+//! reaches the old time again. One of these two transactions marks the correction. A restore to a time between the
+//! correction and the next write needs that mark to decide whether the misdated records came before or after that time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,25 +22,24 @@ use tracing::{info, warn};
 
 use crate::peer;
 
-/// Clocks that differ by no more than this agree. It is above the time that an answer may take.
+/// Clocks agree if they differ by at most this much. It exceeds [`RESPONSE_TIMEOUT`].
 const TOLERANCE_MICROS: u64 = 3_000_000;
-/// How long a member has to say its time.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// How often the node looks whether its clock was set.
-const LOOK: Duration = Duration::from_millis(250);
-/// How often the members are asked while all clocks agree.
-const ASK_SETTLED: Duration = Duration::from_secs(10);
-/// How often they are asked otherwise.
-const ASK_UNSETTLED: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the node checks whether its own clock was set.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the members are polled while all clocks agree.
+const SETTLED_INTERVAL: Duration = Duration::from_secs(10);
+/// How often they are polled otherwise.
+const UNSETTLED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where the time is kept that a clock was set back from: microseconds since 1970, in decimal digits.
+/// The entry that holds the time from which a clock was set back, as decimal microseconds since 1970.
 const TREE: &str = "$clock";
 const KEY: &str = "set back from";
 
-/// The time of the majority. A process is one node.
+/// The majority's time. It is global because a process runs only one node.
 static AGREED: Mutex<Option<Reading>> = Mutex::new(None);
 
-/// What a clock showed, and when.
+/// A wall clock value and the instant at which it was read.
 #[derive(Clone, Copy)]
 struct Reading {
     micros: u64,
@@ -52,7 +51,7 @@ impl Reading {
         Self { micros, at: Instant::now() }
     }
 
-    /// What the clock shows now, if it was not set since.
+    /// The current value of the clock, assuming it has not been set since.
     fn now(self) -> u64 {
         self.micros.saturating_add(micros(self.at.elapsed()))
     }
@@ -70,7 +69,7 @@ fn agree(one: u64, other: u64) -> bool {
     one.abs_diff(other) <= TOLERANCE_MICROS
 }
 
-/// Now, in microseconds since 1970.
+/// The current time, in microseconds since 1970.
 pub(crate) fn now_micros() -> u64 {
     let own = machine_micros();
     AGREED.lock().map(Reading::now).filter(|agreed| !agree(own, *agreed)).unwrap_or(own)
@@ -86,8 +85,8 @@ pub(crate) fn majority(clocks: &[u64], members: usize) -> Option<u64> {
     clocks.iter().copied().find(|one| clocks.iter().filter(|other| agree(*one, **other)).count() > members / 2)
 }
 
-/// How far `shown` is from `right`, as in "1m 5s ahead"; `None` if they agree.
-pub(crate) fn error_in_words(shown: u64, right: u64) -> Option<String> {
+/// Describes the offset of `shown` from `right`, such as "1m 5s ahead"; `None` if they agree.
+pub(crate) fn describe_offset(shown: u64, right: u64) -> Option<String> {
     let seconds = shown.abs_diff(right).saturating_add(500_000) / 1_000_000;
     let far = match (seconds + 43_200) / 86_400 {
         0..=2 => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
@@ -96,8 +95,8 @@ pub(crate) fn error_in_words(shown: u64, right: u64) -> Option<String> {
     (!agree(shown, right)).then(|| format!("{far} {}", if shown > right { "ahead" } else { "behind" }))
 }
 
-/// Keeps [`now_micros`] right for as long as the node runs.
-pub(crate) async fn keep(node: &Node) -> Infallible {
+/// The background task that keeps [`now_micros`] in line with the majority.
+pub(crate) async fn follow_majority(node: &Node) -> Infallible {
     let raft_id = node.engine().identity().raft_id.0;
     let mut others = BTreeMap::new();
     let (mut was_wrong, mut seen) = (false, node.engine().applied().wall_time_micros);
@@ -107,7 +106,7 @@ pub(crate) async fn keep(node: &Node) -> Infallible {
         let clocks: Vec<u64> = [own].iter().chain(others.values()).map(|reading| reading.now()).collect();
         let agreed = majority(&clocks, members).filter(|_| members > 1);
         *AGREED.lock() = agreed.map(Reading::new);
-        let error = agreed.and_then(|agreed| error_in_words(own.micros, agreed));
+        let error = agreed.and_then(|agreed| describe_offset(own.micros, agreed));
         match (&error, was_wrong) {
             (Some(error), false) => {
                 warn!("this machine's clock is {error}; the node uses the time of the other members")
@@ -117,31 +116,32 @@ pub(crate) async fn keep(node: &Node) -> Infallible {
         }
         was_wrong = error.is_some();
         let settled = clocks.len() == members && clocks.iter().all(|clock| agree(*clock, own.micros));
-        let pause = if settled { ASK_SETTLED } else { ASK_UNSETTLED };
+        let pause = if settled { SETTLED_INTERVAL } else { UNSETTLED_INTERVAL };
         while own.at.elapsed() < pause && agree(own.now(), machine_micros()) && node.members().len() == members {
             mark_steps(node, &mut seen).await;
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Brings the readings of the other members up to date, by raft id. Returns how many members there are.
+/// Updates the readings of the other members, keyed by raft id. Returns the number of members.
 async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>) -> usize {
     let members = node.members();
     others.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
     let asked = members.iter().filter(|member| member.raft_id != own).map(|member| async {
         let asked_at = Instant::now();
-        let status = peer::status(&node.way_to(member), false, ANSWER_LIMIT).await.ok()?.node?;
-        // If this process was frozen, the answer may be there in spite of the limit.
-        let valid = status.raft_id == member.raft_id && asked_at.elapsed() <= ANSWER_LIMIT;
+        let status = peer::status(&node.way_to(member), false, RESPONSE_TIMEOUT).await.ok()?.node?;
+        // If this process was suspended, a stale response can arrive despite the timeout.
+        let valid = status.raft_id == member.raft_id && asked_at.elapsed() <= RESPONSE_TIMEOUT;
         valid.then_some((member.raft_id, Reading::new(status.clock_micros?)))
     });
     others.extend(futures::future::join_all(asked).await.into_iter().flatten());
     members.len()
 }
 
-/// On a leader: commits a transaction when the time has gone back, and another when it is where it was before.
-/// `seen` is the time of the last record at the previous look. After a failure the next look tries again.
+/// On the leader, commits one transaction when the clock steps back and another when it reaches the old time again.
+///
+/// `seen` is the time of the last record at the previous check. The next check retries a failed commit.
 async fn mark_steps(node: &Node, seen: &mut u64) {
     let (last, now) = (node.engine().applied().wall_time_micros, now_micros());
     let before = std::mem::replace(seen, last).max(last);
@@ -152,7 +152,7 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
         node.system_txn(TxnRequest { operations: vec![Operation { kind: Some(kind) }], ..TxnRequest::default() })
     };
     let (tree, key) = (TREE.to_owned(), KEY.into());
-    if let Some(error) = error_in_words(before, now).filter(|_| before > now) {
+    if let Some(error) = describe_offset(before, now).filter(|_| before > now) {
         let put = Put { tree, key, value: before.to_string().into(), tree_must_exist: false };
         *seen = before;
         if let Ok(answer) = commit(Kind::Put(put)).await {
@@ -171,7 +171,7 @@ fn set_back_from(node: &Node) -> Option<u64> {
     String::from_utf8(value).ok()?.parse().ok()
 }
 
-/// This time, for the backups that a node makes.
+/// The clock for this node's backups, based on [`now_micros`].
 #[derive(Default)]
 pub(crate) struct BackupClock(RealSurroundings);
 
@@ -206,8 +206,8 @@ mod tests {
         assert_eq!(majority(&[near, wrong, right], 3), Some(near));
         assert_eq!(majority(&[wrong, right], 3), None);
         assert_eq!(majority(&[wrong, right, near], 4), None);
-        assert_eq!(error_in_words(wrong, right).as_deref(), Some("1m ahead"));
-        assert_eq!(error_in_words(near, right), None);
+        assert_eq!(describe_offset(wrong, right).as_deref(), Some("1m ahead"));
+        assert_eq!(describe_offset(near, right), None);
         assert_eq!([age(wrong, right), age(near, right)], [None, Some(Duration::ZERO)]);
     }
 }

@@ -1,30 +1,32 @@
-//! One-shot calls to the `Cluster` service of another node, each with its time limit.
+//! One-shot calls, with timeouts, to the `Cluster` service of other nodes, and two background tasks built on them.
 
 pub mod address;
 pub(crate) mod clock;
+
 use std::time::Duration;
 
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse, StatusRequest,
+    AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse, StatusRequest,
     StatusResponse,
 };
+use calamus_replication::Node;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-/// Says that a call has been sent on once already: the node that gets it answers it itself, or refuses.
+/// The metadata key that marks a forwarded call. The receiver handles or rejects it, and never forwards it again.
 pub const FORWARDED_METADATA: &str = "calamus-forwarded";
 
-/// How long a connection may take. Loopback and data centres answer in milliseconds.
+/// The connect timeout. Within a machine or data centre, connecting takes milliseconds.
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// A client of the node at `address` (HOST:PORT).
+/// Connects to the `Cluster` service at `address` (HOST:PORT).
 pub async fn connect(address: &str, within: Duration) -> Result<ClusterClient<Channel>, Status> {
     let channel = channel(address, within).await?;
     Ok(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES))
 }
 
-/// A connection to the node at `address` (HOST:PORT).
+/// Opens a channel to the node at `address` (HOST:PORT).
 pub async fn channel(address: &str, within: Duration) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Status::invalid_argument(format!("{address} is not HOST:PORT: {error}")))?
@@ -34,7 +36,7 @@ pub async fn channel(address: &str, within: Duration) -> Result<Channel, Status>
     connecting.map_err(|error| Status::unavailable(format!("no connection to {address}: {}", innermost(&error))))
 }
 
-/// The last cause in a chain of errors: "Connection refused", not "transport error".
+/// The root cause of an error: "Connection refused" rather than "transport error".
 pub fn innermost(error: &dyn std::error::Error) -> String {
     let mut last = error;
     while let Some(deeper) = last.source() {
@@ -43,51 +45,52 @@ pub fn innermost(error: &dyn std::error::Error) -> String {
     last.to_string()
 }
 
-/// Whether an error of [`connect`] or a call may go away by itself.
+/// Whether an error from [`connect`] or from a call may be transient.
 #[must_use]
 pub fn may_pass(error: &Status) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
 }
 
-async fn within<T>(
-    limit: Duration,
-    address: &str,
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Status> {
-    match tokio::time::timeout(limit, call).await {
-        Ok(answer) => answer.map(Response::into_inner),
+/// Connects and makes one call, both within `limit`.
+async fn call<T, F>(address: &str, limit: Duration, send: impl FnOnce(ClusterClient<Channel>) -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    // Boxed, so that the large connect future is not embedded in the future of every caller.
+    match tokio::time::timeout(limit, Box::pin(async { send(connect(address, limit).await?).await })).await {
+        Ok(response) => response.map(Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded(format!("{address} did not answer within {} ms", limit.as_millis()))),
     }
 }
 
-/// The status of one node, or of all that it knows.
+/// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.
 pub async fn status(address: &str, all_nodes: bool, limit: Duration) -> Result<StatusResponse, Status> {
-    within(limit, address, async { connect(address, limit).await?.status(StatusRequest { all_nodes }).await }).await
+    call(address, limit, |mut client| async move { client.status(StatusRequest { all_nodes }).await }).await
 }
 
-macro_rules! forwarded {
-    ($(#[$doc:meta])* $name:ident: $request:ty => $response:ty) => {
-        $(#[$doc])*
-        pub async fn $name(address: &str, request: $request, limit: Duration) -> Result<$response, Status> {
-            within(limit, address, async { connect(address, limit).await?.$name(request).await }).await
-        }
-    };
+/// Adds a node to the cluster of the node at `address`.
+pub async fn add(address: &str, request: AddRequest, limit: Duration) -> Result<AddResponse, Status> {
+    call(address, limit, |mut client| async move { client.add(request).await }).await
 }
-forwarded!(
-    /// Adds a node to the cluster of the node at `address`.
-    add: AddRequest => AddResponse
-);
-forwarded!(
-    /// Stops the admission of transactions on the node at `address`, or lets it go on.
-    freeze: FreezeRequest => FreezeResponse
-);
 
-forwarded!(
-    /// Says what the node at `address` is to be seeded from.
-    seed_from: SeedFromRequest => SeedFromResponse
-);
+/// Stops or resumes the admission of transactions on the node at `address`.
+pub async fn freeze(address: &str, request: FreezeRequest, limit: Duration) -> Result<FreezeResponse, Status> {
+    call(address, limit, |mut client| async move { client.freeze(request).await }).await
+}
 
-/// A request that another node sends on to the leader.
+/// Sets the preferred seeding source of the node at `address`.
+pub async fn seed_from(address: &str, request: SeedFromRequest, limit: Duration) -> Result<SeedFromResponse, Status> {
+    call(address, limit, |mut client| async move { client.seed_from(request).await }).await
+}
+
+/// The request that adds `node` to its cluster or updates its address.
+pub(crate) fn add_request(node: &Node, aim: Aim, replace: bool) -> AddRequest {
+    let identity = node.engine().identity();
+    let (raft_id, cluster_id) = (identity.raft_id.0, identity.cluster_id.to_string());
+    AddRequest { name: identity.name, raft_id, address: identity.advertise, aim: aim.into(), replace, cluster_id }
+}
+
+/// Wraps `message` in a request that is marked with [`FORWARDED_METADATA`].
 pub fn mark_forwarded<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(FORWARDED_METADATA, tonic::metadata::MetadataValue::from_static("1"));

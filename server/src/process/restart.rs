@@ -1,16 +1,16 @@
-//! A node whose consensus has stopped starts again by itself, as soon as it can work.
+//! Automatic restart of a node whose consensus has stopped.
 //!
-//! A consensus stops for good where storage fails: what a failed write left is only known after a recovery. So the process
-//! replaces itself by a new one of the same program, which keeps its process id: to a supervisor, or to `calamus dev`, nothing
-//! has ended. For the directory it is as if the process was killed and started again, which may happen at any time.
+//! A storage failure stops the consensus permanently, because only recovery can determine what a failed write left on
+//! disk. The process therefore replaces itself with `exec`. It keeps its process id, so neither a supervisor nor
+//! `calamus dev` sees it exit. For the directory this is an ordinary crash and restart.
 //!
-//! | when | what happens |
+//! | event | action |
 //! | --- | --- |
-//! | the consensus has stopped | a try every few seconds: the database is there, files can be opened, written and synced |
-//! | that works | the process starts again: after a pause, which doubles with each time in a row, up to a minute |
-//! | it stopped on damage that was not repaired | the new process first asks the others to fill it anew: see `startup::refill` |
-//! | such a start fails | the same again, after such a pause; the tenth time in a row the process ends with its error, exit code 1 |
-//! | the node then works for ten minutes | the next time is a first one |
+//! | the consensus has stopped | probe every few seconds: the database exists, and files can be opened, written and synced |
+//! | the probe succeeds | restart; the backoff doubles with each consecutive restart, up to a minute |
+//! | the cause was unrepaired damage | the new process first asks its peers for a refill: see `startup::refill` |
+//! | the restart fails | retry with backoff; after ten consecutive failures, exit with code 1 |
+//! | the node runs for ten minutes | reset the backoff |
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::unix::process::CommandExt;
@@ -29,170 +29,156 @@ use crate::config::NodeConfig;
 use crate::failure::Failure;
 use crate::process::output;
 
-/// How many times in a row this process has started again by itself, and how many of the last of these starts failed.
+/// Passes [`Restarts`] to the new process.
 const VARIABLE: &str = "CALAMUS_STARTED_AGAIN";
-/// The damage that stopped the consensus before this start.
+/// Passes the damage that stopped the consensus to the new process.
 const DAMAGE_VARIABLE: &str = "CALAMUS_STOPPED_BY_DAMAGE";
-/// The file that is written to see whether the disk works.
-const TRY_FILE: &str = "try.new";
-/// Its length. More than the disk can have left by chance, and no more than a start writes.
-const TRY_BYTES: usize = 64 << 10;
-/// As many files as a new segment of the journal and a few connections need.
-const TRY_FILES: usize = 16;
-/// Between two tries, at most.
-const TRY_PAUSE: Duration = Duration::from_secs(4);
-/// The pause before the first start, and the longest.
-const PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// So many starts in a row that failed are enough.
-const MOST_FAILED: u32 = 10;
-/// A node that has worked for so long does not stop because of what stopped it before.
-const CALM: Duration = Duration::from_secs(600);
+const PROBE_FILE: &str = "try.new";
+/// More than a full disk has left by chance, and no more than a start writes.
+const PROBE_BYTES: usize = 64 << 10;
+/// Enough descriptors for a new journal segment and a few connections.
+const PROBE_DESCRIPTORS: usize = 16;
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The process exits after this many consecutive failed restarts.
+const MAX_FAILURES: u32 = 10;
+/// After this uptime, a stop counts as unrelated to the previous stop.
+const STABLE_UPTIME: Duration = Duration::from_secs(600);
 
-/// What this process knows of its earlier starts.
+/// The restart history of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Before {
-    /// How many times in a row it has started again by itself.
+struct Restarts {
+    /// Consecutive automatic restarts.
     times: u32,
-    /// How many starts before this one failed, in a row.
+    /// Consecutive failed restarts before the current start.
     failed: u32,
 }
 
-impl Before {
-    fn of_this_process() -> Before {
-        std::env::var(VARIABLE).ok().and_then(|text| Before::parse(&text)).unwrap_or_default()
+impl Restarts {
+    fn of_this_process() -> Restarts {
+        std::env::var(VARIABLE).ok().and_then(|text| Restarts::parse(&text)).unwrap_or_default()
     }
 
-    fn parse(text: &str) -> Option<Before> {
+    fn parse(text: &str) -> Option<Restarts> {
         let (times, failed) = text.split_once(' ')?;
-        Some(Before { times: times.parse().ok()?, failed: failed.parse().ok()? })
+        Some(Restarts { times: times.parse().ok()?, failed: failed.parse().ok()? })
     }
 }
 
-/// Whether this process has started again by itself, and was not started by anyone else.
+/// Whether the current start is an automatic restart.
 #[must_use]
-pub fn is_so() -> bool {
-    Before::of_this_process().times > 0
+pub fn is_restart() -> bool {
+    Restarts::of_this_process().times > 0
 }
 
-/// The damage that a start would only meet again, if that is `why` the consensus stopped.
+/// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus stopped.
 #[must_use]
 pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
     if names_damage(why) {
         return Some(why.to_owned());
     }
-    // The second stop in a row with open damage: the disk may be refusing the write that would repair it.
-    let damage = engine.damaged().into_iter().next().filter(|_| is_so() && began.elapsed() <= CALM)?;
+    // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that would repair it.
+    let damage = engine.damaged().into_iter().next().filter(|_| is_restart() && began.elapsed() <= STABLE_UPTIME)?;
     Some(format!("{} is damaged: {}", damage.part, damage.what))
 }
 
-/// The consensus hands errors on as text only.
+/// Matches on text, because the consensus reports errors only as text.
 fn names_damage(why: &str) -> bool {
     why.contains(" is damaged")
 }
 
-/// What [`lasting_damage`] found before this process started again.
+/// The result of [`lasting_damage`] before the restart.
 #[must_use]
 pub fn damage_before() -> Option<String> {
-    std::env::var(DAMAGE_VARIABLE).ok().filter(|damage| is_so() && !damage.is_empty())
+    std::env::var(DAMAGE_VARIABLE).ok().filter(|damage| is_restart() && !damage.is_empty())
 }
 
-/// Gives this process the name of its program, which one that was started through `/proc` lacks. On the main thread.
+/// Restores the process name, which an `exec` through `/proc` loses. Call this on the main thread.
 pub fn keep_name() {
     let _ = std::fs::write("/proc/self/comm", "calamus");
 }
 
-/// What a node is told that starts again by itself: nothing that was meant for one start. Its directory remembers where it
-/// listens, which port 0 would change.
-#[must_use]
-pub fn of_this_node(config: &NodeConfig) -> NodeConfig {
-    NodeConfig {
-        name: None,
-        listen: None,
-        advertise: None,
-        bootstrap: false,
-        join_as: None,
-        // The flag is for one start, the variable for all.
-        directory_was_moved: config.directory_was_moved && std::env::var_os("CALAMUS_DIRECTORY_WAS_MOVED").is_some(),
-        ..config.clone()
-    }
+/// Clears the flags that apply to a single start. The directory records the listen address, which port 0 would change.
+pub fn clear_one_time_flags(config: &mut NodeConfig) {
+    (config.name, config.listen, config.advertise, config.join_as) = (None, None, None, None);
+    config.bootstrap = false;
+    // The flag applies to one start, the environment variable to every start.
+    config.directory_was_moved &= std::env::var_os("CALAMUS_DIRECTORY_WAS_MOVED").is_some();
 }
 
 fn pause(times: u32) -> Duration {
-    PAUSE.saturating_mul(1 << times.min(16)).min(LONGEST_PAUSE)
+    MIN_BACKOFF.saturating_mul(1 << times.min(16)).min(MAX_BACKOFF)
 }
 
-/// Starts this process again as soon as the directory of the node can be worked with. `began` is when this process was started.
-/// `damage` is handed on to the new one. Returns only when that cannot be done.
+/// Restarts this process as soon as its directory is usable. Returns only if `exec` fails.
+///
+/// `began` is the start time of this process. `damage` is passed to the new process.
 pub async fn when_possible(disk: &Arc<dyn Disk>, directory: &Path, began: Instant, damage: Option<&str>) -> Failure {
-    let times = if began.elapsed() > CALM { 0 } else { Before::of_this_process().times };
+    let times = if began.elapsed() > STABLE_UPTIME { 0 } else { Restarts::of_this_process().times };
     let mut next = pause(times);
-    let mut said = String::new();
+    let mut last_logged = String::new();
     loop {
         tokio::time::sleep(next).await;
         let (disk, directory) = (Arc::clone(disk), directory.to_path_buf());
-        // A disk that hangs is waited for.
-        let tried = tokio::task::spawn_blocking(move || try_directory(&*disk, &directory)).await;
-        match tried {
-            Ok(Ok(())) => return start(Before { times: times + 1, failed: 0 }, damage),
+        // No timeout: if the disk hangs, the restart waits for it.
+        let probed = tokio::task::spawn_blocking(move || probe_directory(&*disk, &directory)).await;
+        match probed {
+            Ok(Ok(())) => return start(Restarts { times: times + 1, failed: 0 }, damage),
+            Ok(Err(error)) if error.to_string() == last_logged => {}
             Ok(Err(error)) => {
-                let why = error.to_string();
-                if why != said {
-                    warn!(why, "this node cannot start again yet; it tries every few seconds");
-                    said = why;
-                }
+                last_logged = error.to_string();
+                warn!(why = last_logged, "this node cannot start again yet; it retries every few seconds");
             }
-            Err(error) => warn!(%error, "this node could not try its disk"),
+            Err(error) => warn!(%error, "this node could not probe its disk"),
         }
-        next = (next * 2).clamp(PAUSE, TRY_PAUSE);
+        next = (next * 2).clamp(MIN_BACKOFF, MAX_PROBE_INTERVAL);
     }
 }
 
-/// The pause before a start that failed is tried again, if it was this process that wanted it and there is hope.
+/// The backoff after a failed start. `None` if that start was manual, or if the retries are used up.
 #[must_use]
 pub fn pause_after_failure() -> Option<Duration> {
-    let before = Before::of_this_process();
-    (before.times > 0 && before.failed + 1 < MOST_FAILED).then(|| pause(before.times))
+    let before = Restarts::of_this_process();
+    (before.times > 0 && before.failed + 1 < MAX_FAILURES).then(|| pause(before.times))
 }
 
-/// Starts once more after a start that failed. Returns only when that cannot be done.
+/// Restarts after a failed restart. Returns only if `exec` fails.
 #[must_use]
-pub fn once_more() -> Failure {
-    let before = Before::of_this_process();
-    start(Before { times: before.times + 1, failed: before.failed + 1 }, None)
+pub fn retry() -> Failure {
+    let before = Restarts::of_this_process();
+    start(Restarts { times: before.times + 1, failed: before.failed + 1 }, None)
 }
 
-/// Looks for the database, opens files, and writes and syncs one. What only this process is short of is no error: a start is
-/// the cure.
-fn try_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+/// Checks that the database exists and that files can be opened, written and synced.
+///
+/// If only this process is out of descriptors, the probe succeeds, because a restart frees them.
+fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     if std::fs::File::open("/dev/null").is_err_and(|error| error.raw_os_error() == Some(Errno::MFILE.raw_os_error())) {
         return Ok(());
     }
     if !Engine::exists(disk, directory)? {
-        let lost = io::Error::new(
-            ErrorKind::NotFound,
-            "the database is not there; if it has a disk of its own, is that mounted?",
-        );
-        return Err(StorageError::io(directory, 0, "look into", &lost));
+        let why = "the database is missing; if it is on a separate disk, is that disk mounted?";
+        return Err(StorageError::io(directory, 0, "inspect", &io::Error::new(ErrorKind::NotFound, why)));
     }
-    let file = directory.join(TRY_FILE);
+    let file = directory.join(PROBE_FILE);
     if disk.exists(&file)? {
         disk.remove_file(&file)?;
     }
-    let tried = (|| {
+    let probed = (|| {
         let first = disk.open(&file, OpenMode::CreateNew)?;
-        let _more = (0..TRY_FILES).map(|_| disk.open(&file, OpenMode::Read)).collect::<Result<Vec<_>, _>>()?;
-        first.write_at(&[IoSlice::new(&[1; TRY_BYTES])], 0)?;
+        let _more = (0..PROBE_DESCRIPTORS).map(|_| disk.open(&file, OpenMode::Read)).collect::<Result<Vec<_>, _>>()?;
+        first.write_at(&[IoSlice::new(&[1; PROBE_BYTES])], 0)?;
         first.sync_data()?;
         disk.sync_dir(directory)
     })();
     let removed = disk.remove_file(&file);
-    tried.and(removed)
+    probed.and(removed)
 }
 
-/// Replaces this process by a new one of the same program and with the same arguments. Returns only when that fails.
-fn start(before: Before, damage: Option<&str>) -> Failure {
-    info!(times = before.times, "this node starts again by itself");
+/// Executes the same program with the same arguments in place of this process. Returns only on failure.
+fn start(before: Restarts, damage: Option<&str>) -> Failure {
+    info!(times = before.times, "this node restarts automatically");
     output::finish();
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program());
@@ -201,17 +187,13 @@ fn start(before: Before, damage: Option<&str>) -> Failure {
     }
     command.env(DAMAGE_VARIABLE, damage.unwrap_or_default());
     let error = command.args(arguments).env(VARIABLE, format!("{} {}", before.times, before.failed)).exec();
-    Failure::new("this node could not start again by itself", error, "start it again")
+    Failure::new("this node could not restart automatically", error, "restart it manually")
 }
 
-/// The program of this process, also where its file was replaced or removed since: the version changes when an operator wants it to.
+/// The running executable, even if its file was replaced or removed: only an operator may change the version.
 fn program() -> PathBuf {
-    const THIS: &str = "/proc/self/exe";
-    match std::env::current_exe() {
-        // The name of a process comes from here, so the real path is better where it still is that file.
-        Ok(path) if path.exists() => path,
-        Ok(_) | Err(_) => PathBuf::from(THIS),
-    }
+    // The process name comes from this path, so prefer the real path while it is valid.
+    std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
 }
 
 #[cfg(test)]
@@ -221,28 +203,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_tried_without_a_trace_and_a_failure_is_seen() {
+    fn the_probe_detects_failures_and_leaves_no_file() {
         let disk = SimDisk::new(1);
         let directory = Path::new("/node");
         disk.create_dir_all(directory).unwrap();
-        assert!(try_directory(&disk, directory).unwrap_err().to_string().contains("mounted"));
+        assert!(probe_directory(&disk, directory).unwrap_err().to_string().contains("mounted"));
         disk.open(&directory.join("node.meta"), OpenMode::CreateNew).unwrap();
         for fault in [Fault::FailWrite, Fault::FailSync] {
-            disk.plan(Trouble::new(fault).of(TRY_FILE).times(1));
-            assert!(try_directory(&disk, directory).is_err(), "{fault:?}");
-            try_directory(&disk, directory).unwrap();
+            disk.plan(Trouble::new(fault).of(PROBE_FILE).times(1));
+            assert!(probe_directory(&disk, directory).is_err(), "{fault:?}");
+            probe_directory(&disk, directory).unwrap();
             assert_eq!(disk.list_dir(directory).unwrap(), ["node.meta"]);
         }
     }
 
     #[test]
-    fn what_is_known_of_earlier_starts_is_handed_on() {
-        assert_eq!(Before::parse("12 3"), Some(Before { times: 12, failed: 3 }));
-        assert_eq!(Before::parse("yes"), None);
+    fn the_restart_history_is_parsed() {
+        assert_eq!(Restarts::parse("12 3"), Some(Restarts { times: 12, failed: 3 }));
+        assert_eq!(Restarts::parse("yes"), None);
     }
 
     #[test]
-    fn the_errors_of_damage_are_recognised_by_their_text() {
+    fn damage_errors_are_recognized_by_their_text() {
         use calamus_engine::{ApplyError, LogId, PageNumber};
         let (page, log_id) = (PageNumber(3), LogId::new(1, 2));
         let errors: [ApplyError; 4] = [
@@ -257,8 +239,8 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_a_minute() {
-        assert_eq!(pause(0), PAUSE);
-        assert_eq!(pause(1), PAUSE * 2);
-        assert_eq!(pause(1000), LONGEST_PAUSE);
+        assert_eq!(pause(0), MIN_BACKOFF);
+        assert_eq!(pause(1), MIN_BACKOFF * 2);
+        assert_eq!(pause(1000), MAX_BACKOFF);
     }
 }

@@ -1,44 +1,78 @@
-//! Signals that end a process unless it takes them, and that must not end a node or a cluster.
+//! Signal handling.
 //!
-//! SIGHUP comes when a terminal is closed, and by the habit of `reload`; SIGUSR2 by the habit of other servers to open their
-//! logs again. SIGXFSZ comes with a write above the limit of file sizes (`ulimit -f`): the write fails, too, and is handled as
-//! a failure of the disk.
+//! | signal | effect on a node |
+//! | --- | --- |
+//! | SIGTERM, SIGINT | transfer leadership, write a checkpoint, exit with code 0 |
+//! | SIGUSR1 | the same without the transfer, which would only add writes when the whole cluster shuts down |
+//! | a second shutdown signal | exit immediately, as on power loss |
+//! | SIGHUP | ignored; a closed terminal or a habitual `reload` sends it |
+//! | SIGUSR2 | ignored; other servers use it to reopen their logs |
+//! | SIGXFSZ | ignored; the write that exceeds `ulimit -f` also fails, and is handled as a disk failure |
 
-use futures::future::select_all;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// Takes a signal from now on.
+/// Installs a handler for a signal.
 pub fn take(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind)
-        .map_err(|error| Failure::new("cannot take signals", error, "check the limits of this user (`ulimit -a`)"))
+    signal(kind).map_err(|error| Failure::resource_limit("cannot install signal handlers", error))
 }
 
-/// Signals without an effect.
+/// The signals that would terminate the process by default, and are ignored instead.
 pub struct Harmless {
-    signals: [(&'static str, Signal); 2],
+    hangup: Signal,
+    user2: Signal,
 }
 
 impl Harmless {
-    /// Takes them from now on.
+    /// Installs the handlers.
     pub fn new() -> Result<Harmless, Failure> {
-        // Once taken it ends nothing, whether or not it is waited for.
+        // The handler stays installed after its stream is dropped.
         drop(take(SignalKind::from_raw(Number::XFSZ.as_raw()))?);
-        Ok(Harmless {
-            signals: [("SIGHUP", take(SignalKind::hangup())?), ("SIGUSR2", take(SignalKind::user_defined2())?)],
-        })
+        Ok(Harmless { hangup: take(SignalKind::hangup())?, user2: take(SignalKind::user_defined2())? })
     }
 
-    /// Waits for the next one; its name.
+    /// Waits for the next ignored signal and returns its name.
     pub async fn next(&mut self) -> &'static str {
-        let each = self.signals.iter_mut().map(|(name, signal)| {
-            Box::pin(async {
-                signal.recv().await;
-                *name
-            })
-        });
-        select_all(each).await.0
+        tokio::select! {
+            _ = self.hangup.recv() => "SIGHUP",
+            _ = self.user2.recv() => "SIGUSR2",
+        }
+    }
+}
+
+/// The signals that shut a node down.
+pub struct ShutdownSignals {
+    terminate: Signal,
+    interrupt: Signal,
+    no_hand_over: Signal,
+    harmless: Harmless,
+    /// Whether a shutdown signal has arrived.
+    pub received: bool,
+}
+
+impl ShutdownSignals {
+    /// Installs the handlers, including those for the ignored signals.
+    pub fn new() -> Result<ShutdownSignals, Failure> {
+        let (terminate, interrupt) = (take(SignalKind::terminate())?, take(SignalKind::interrupt())?);
+        let no_hand_over = take(SignalKind::user_defined1())?;
+        Ok(ShutdownSignals { terminate, interrupt, no_hand_over, harmless: Harmless::new()?, received: false })
+    }
+
+    /// Waits for the next shutdown signal. Returns whether the node should transfer leadership.
+    pub async fn next(&mut self) -> bool {
+        let hand_over = loop {
+            tokio::select! {
+                _ = self.terminate.recv() => break true,
+                _ = self.interrupt.recv() => break true,
+                _ = self.no_hand_over.recv() => break false,
+                signal = self.harmless.next() => {
+                    tracing::info!(signal, "this signal has no effect: there is nothing to reload; SIGTERM stops the node");
+                }
+            }
+        };
+        self.received = true;
+        hand_over
     }
 }

@@ -1,19 +1,18 @@
 //! `calamus.v1.Cluster`: status and membership.
 //!
-//! What only the leader can do is sent on to it once, by the node that was asked; a node that gets a call sent on
-//! and does not lead refuses, so no call goes round in circles.
+//! A follower forwards leader-only calls to the leader. A node that receives a forwarded call and is not the leader
+//! rejects it, so calls never loop.
 
 use std::time::Duration;
 
 use calamus_proto::v1::cluster_server::Cluster;
-use calamus_proto::v1::error_detail::OutcomeClass;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, ChangeResponse, ErrorDetail, FreezeRequest, FreezeResponse, Member, NodeStatus,
-    ObserveRequest, PromoteRequest, Quorum, RemoveRequest, RemoveResponse, ReplaceRequest, Role, SeedFromRequest,
-    SeedFromResponse, StatusRequest, StatusResponse, TransferRequest, TransferResponse,
+    AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, NodeStatus, ObserveRequest,
+    PromoteRequest, Quorum, RemoveRequest, RemoveResponse, ReplaceRequest, Role, SeedFromRequest, SeedFromResponse,
+    StatusRequest, StatusResponse, TransferRequest, TransferResponse,
 };
 use calamus_proto::{CLUSTER_METADATA, ERROR_DETAIL_METADATA};
-use calamus_replication::error::reason;
+use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Node, NodeError};
 use tonic::{Code, Request, Response, Status};
 
@@ -22,90 +21,68 @@ use crate::peer::{self, FORWARDED_METADATA, mark_forwarded};
 use crate::seeding::{SeedWish, Wishes};
 use crate::services::status::{of_node_error, with_detail};
 
-/// How long another node may take to say how it is: a hung one must not hang the table of all.
-const STATUS_LIMIT: Duration = Duration::from_millis(700);
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout for another node's status. A hung node must not block the status of the whole cluster.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the leader may take over what was sent on to it: a little more than a change of the membership may take there.
-const FORWARD_LIMIT: Duration = Duration::from_secs(15);
+/// The timeout for a forwarded call, slightly longer than the leader's own timeout for a membership change.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The service of one node.
 pub struct ClusterService {
-    node: Node,
-    wishes: Wishes,
+    pub node: Node,
+    /// Stores the preferred seeding source.
+    pub wishes: Wishes,
 }
 
-/// Runs a call here if this node leads, else on the leader.
+/// Calls `Node::$call` locally, and forwards the request if another node is the leader.
 macro_rules! on_leader {
     ($self:ident, $request:ident, $call:ident) => {{
         let forwarded = $request.metadata().contains_key(FORWARDED_METADATA);
         let message = $request.into_inner();
         match $self.node.$call(message.clone()).await {
-            Ok(answer) => Ok(Response::new(answer)),
+            Ok(response) => Ok(Response::new(response)),
             Err(NodeError::NotLeader { leader: Some(leader) }) if !forwarded => {
                 let address = $self.node.address_of(&leader.name, &leader.address);
-                let connecting = peer::connect(address, CONNECT_LIMIT).await;
-                let mut client = connecting.map_err(|error| not_sent_on(&leader.address, &error))?;
+                let connecting = peer::connect(address, CONNECT_TIMEOUT).await;
+                let mut client = connecting.map_err(|error| leader_unreachable(&leader.address, &error))?;
                 let mut forwarded = mark_forwarded(message);
                 // Another cluster may answer at that address by now.
                 let cluster = $self.node.engine().identity().cluster_id.to_string();
                 forwarded.metadata_mut().insert(CLUSTER_METADATA, cluster.parse().expect("hex digits are ASCII"));
-                let call = client.$call(forwarded);
-                match tokio::time::timeout(FORWARD_LIMIT, call).await {
-                    Ok(answer) => answer.map_err(|error| sent_on(&leader.address, error)),
-                    Err(_) => {
-                        let silent = Status::deadline_exceeded(format!("no answer in {} s", FORWARD_LIMIT.as_secs()));
-                        Err(sent_on(&leader.address, silent))
-                    }
-                }
+                let timed_out =
+                    |_| Err(Status::deadline_exceeded(format!("no answer in {} s", FORWARD_TIMEOUT.as_secs())));
+                let response = tokio::time::timeout(FORWARD_TIMEOUT, client.$call(forwarded)).await;
+                response.unwrap_or_else(timed_out).map_err(|error| forward_failed(&leader.address, error))
             }
             Err(error) => Err(of_node_error(&error)),
         }
     }};
 }
 
-/// The leader cannot be connected to: it was asked nothing.
-fn not_sent_on(leader: &str, error: &Status) -> Status {
+/// The connection to the leader failed, so the call was never sent.
+fn leader_unreachable(leader: &str, error: &Status) -> Status {
     let message = format!("the leader at {leader} cannot be reached: {}", error.message());
-    with_detail(
-        Code::Unavailable,
-        ErrorDetail {
-            outcome: OutcomeClass::NotCommitted.into(),
-            reason: reason::UNREACHABLE.to_owned(),
-            message,
-            retryable: true,
-            leader: String::new(),
-        },
-    )
+    with_detail(Code::Unavailable, TxnError::not_committed(reason::UNREACHABLE, message).to_detail())
 }
 
-/// What the leader said of a call that was sent on to it, or that it said nothing: then nobody knows what it did.
-fn sent_on(leader: &str, error: Status) -> Status {
+/// Passes on the leader's own error. Any other error means that the response was lost and the outcome is unknown.
+fn forward_failed(leader: &str, error: Status) -> Status {
     if error.metadata().get_bin(ERROR_DETAIL_METADATA).is_some() {
         return error;
     }
     let message = format!("the leader at {leader} was asked, and its answer was lost: {}", error.message());
-    with_detail(
-        Code::Unknown,
-        ErrorDetail {
-            outcome: OutcomeClass::Unknown.into(),
-            reason: reason::LEADER_LOST.to_owned(),
-            message,
-            retryable: false,
-            leader: String::new(),
-        },
-    )
+    with_detail(Code::Unknown, TxnError::unknown(reason::LEADER_LOST, message).to_detail())
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = self.node.status();
-        let is_filled = node.seeding.is_some() && node.role() == Role::Outside;
+        let is_seeding = node.seeding.is_some() && node.role() == Role::Outside;
         let members = match request.get_ref().all_nodes {
             false => Vec::new(),
-            true if is_filled && !request.metadata().contains_key(peer::FORWARDED_METADATA) => {
-                self.all_of_host(&node).await
+            true if is_seeding && !request.metadata().contains_key(FORWARDED_METADATA) => {
+                self.members_from_join_hosts(&node).await
             }
             true => self.all(&node).await,
         };
@@ -146,12 +123,12 @@ impl Cluster for ClusterService {
         let wish: SeedWish = request.into_inner().from.parse().map_err(Status::invalid_argument)?;
         if let SeedWish::Place(place) = &wish {
             return Err(Status::invalid_argument(format!(
-                "{place} is a place: name a target of this node's configuration, as in backup:TARGET; a place is given to \
+                "{place} is a location: use backup:TARGET with a target from this node's configuration, or pass it to \
                  `calamus serve --seed-from`"
             )));
         }
         let (node, wishes) = (self.node.clone(), self.wishes.clone());
-        // It writes a file.
+        // This writes a file, so it must not run on a worker thread.
         let taken = tokio::task::spawn_blocking(move || wishes.take(&node, &wish)).await;
         taken.map_err(|panic| Status::internal(panic.to_string()))?.map_err(Status::failed_precondition)?;
         Ok(Response::new(SeedFromResponse {}))
@@ -159,18 +136,14 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// Serves `node`, whose operator's wishes are kept by `wishes`.
-    pub fn new(node: Node, wishes: Wishes) -> ClusterService {
-        ClusterService { node, wishes }
-    }
-
-    /// The members as a node after `--join` knows them. A new node knows none until it is filled, and its clients need others.
-    async fn all_of_host(&self, own: &NodeStatus) -> Vec<NodeStatus> {
+    /// Fetches the members from the `--join` addresses. A new node knows no members until it is seeded, but its clients
+    /// need them to find a working node.
+    async fn members_from_join_hosts(&self, own: &NodeStatus) -> Vec<NodeStatus> {
         let ask = |host: &String| {
             let host = host.clone();
-            tokio::time::timeout(2 * STATUS_LIMIT, async move {
+            tokio::time::timeout(2 * STATUS_TIMEOUT, async move {
                 let request = peer::mark_forwarded(StatusRequest { all_nodes: true });
-                let answer = peer::connect(&host, STATUS_LIMIT).await.ok()?.status(request).await.ok()?.into_inner();
+                let answer = peer::connect(&host, STATUS_TIMEOUT).await.ok()?.status(request).await.ok()?.into_inner();
                 (answer.node?.cluster_id == own.cluster_id).then_some(answer.members)
             })
         };
@@ -178,7 +151,7 @@ impl ClusterService {
         answers.into_iter().flatten().flatten().max_by_key(Vec::len).unwrap_or_default()
     }
 
-    /// The status of every member, in order of name; this node's own is `own`.
+    /// Fetches the status of every member, sorted by name. `own` is the status of this node.
     async fn all(&self, own: &NodeStatus) -> Vec<NodeStatus> {
         let asked = self.node.members().into_iter().map(|member| async {
             if member.raft_id == own.raft_id { own.clone() } else { ask(&self.node, member).await }
@@ -189,7 +162,7 @@ impl ClusterService {
     }
 }
 
-/// How far the members are from losing their quorum; `None` if they were not asked.
+/// Computes how many more failures the quorum tolerates; `None` if `members` contains no voter.
 fn quorum_of(members: &[NodeStatus]) -> Option<Quorum> {
     let led = members.iter().any(|node| node.role() == Role::Leader && !node.unreachable);
     let voters: Vec<_> = members.iter().filter(|node| node.voter).collect();
@@ -203,24 +176,25 @@ fn quorum_of(members: &[NodeStatus]) -> Option<Quorum> {
     })
 }
 
-/// Whether a member counts for a quorum. Where another one leads (`led`), a node that knows no leader hears nothing of it.
+/// Whether a member counts towards a quorum. If the cluster has a leader (`led`), a node that knows none is
+/// partitioned.
 fn works(node: &NodeStatus, led: bool) -> bool {
     const IDLE: [&str; 3] = ["stopped", "seeding", "waits"];
-    // A node of version 0.1.0 says it only in words.
+    // Version 0.1.0 reports this only in the state text.
     let able = node.working.unwrap_or_else(|| !IDLE.iter().any(|word| node.state.starts_with(word)));
     let cut_off = led && node.role() != Role::Leader && node.leader.is_empty();
     able && !node.unreachable && !cut_off
 }
 
-/// What a member says; if it says nothing, or another node answers at its address, it is unreachable.
+/// Fetches a member's status. The member is unreachable if it does not respond or another node responds at its address.
 async fn ask(node: &Node, member: Member) -> NodeStatus {
-    let answer = peer::status(&node.way_to(&member), false, STATUS_LIMIT).await;
+    let answer = peer::status(&node.way_to(&member), false, STATUS_TIMEOUT).await;
     let state = match answer {
         Ok(StatusResponse { node: Some(node), .. }) if node.raft_id == member.raft_id => {
             return NodeStatus { voter: member.voter, aim: member.aim, ..node };
         }
         Ok(StatusResponse { node: Some(node), .. }) => format!("another node answers there: {}", node.name),
-        Ok(_) => "an answer without content".to_owned(),
+        Ok(_) => "an empty response".to_owned(),
         Err(error) => error.message().to_owned(),
     };
     NodeStatus {
@@ -237,14 +211,9 @@ async fn ask(node: &Node, member: Member) -> NodeStatus {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
-
     use super::*;
-
-    fn detail(status: &Status) -> ErrorDetail {
-        let bytes = status.metadata().get_bin(ERROR_DETAIL_METADATA).expect("a detail").to_bytes().expect("base64");
-        ErrorDetail::decode(bytes).expect("a detail")
-    }
+    use crate::services::status::detail_of as detail;
+    use calamus_proto::v1::error_detail::OutcomeClass;
 
     #[test]
     fn the_quorum_is_counted_in_voters_that_answer() {
@@ -259,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_answers_and_takes_nothing_does_not_count() {
+    fn a_reachable_voter_that_cannot_append_does_not_count() {
         let node = |role: Role, state: &str| NodeStatus {
             voter: true,
             role: role.into(),
@@ -277,20 +246,20 @@ mod tests {
         for old in ["stopped: File too large", "seeding from n1, 3 MiB received", "waits for space on its disk"] {
             assert_eq!(with(node(Role::Follower, old)), (3, 0), "{old}");
         }
-        assert_eq!(with(NodeStatus { leader: String::new(), ..follower.clone() }), (3, 0), "it hears nothing of n1");
+        assert_eq!(with(NodeStatus { leader: String::new(), ..follower.clone() }), (3, 0), "partitioned from n1");
         let searching = NodeStatus { leader: String::new(), ..follower };
         let tolerates = quorum_of(&[searching.clone(), searching.clone(), searching]).map(|quorum| quorum.tolerates);
-        assert_eq!(tolerates, Some(1), "all of them work, and elect one");
+        assert_eq!(tolerates, Some(1), "all voters work and can elect a leader");
     }
 
     #[test]
-    fn what_was_sent_on_without_an_answer_is_unknown_and_what_was_not_sent_is_not_committed() {
-        let lost = sent_on("n1:1", Status::unavailable("broken pipe"));
+    fn a_lost_response_is_unknown_and_an_unsent_call_is_not_committed() {
+        let lost = forward_failed("n1:1", Status::unavailable("broken pipe"));
         assert_eq!((detail(&lost).outcome(), detail(&lost).retryable), (OutcomeClass::Unknown, false));
-        let unreachable = not_sent_on("n1:1", &Status::unavailable("refused"));
-        let said = detail(&unreachable);
-        assert_eq!((said.outcome(), said.retryable), (OutcomeClass::NotCommitted, true));
+        let unreachable = leader_unreachable("n1:1", &Status::unavailable("refused"));
+        let found = detail(&unreachable);
+        assert_eq!((found.outcome(), found.retryable), (OutcomeClass::NotCommitted, true));
         let refused = of_node_error(&NodeError::Refused("no".to_owned()));
-        assert_eq!(detail(&sent_on("n1:1", refused)).reason, reason::REFUSED, "the leader's word stands");
+        assert_eq!(detail(&forward_failed("n1:1", refused)).reason, reason::REFUSED, "the leader's error is kept");
     }
 }

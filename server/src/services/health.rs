@@ -1,11 +1,11 @@
 //! The health of a node, as `grpc.health.v1` reports it.
 //!
-//! SERVING means that this node can have a write committed and answer a linearizable read: it is a member, and reaches a leader
-//! that a quorum follows. That is asked for all the time, since neither a leader nor its followers notice by themselves that
-//! a quorum is gone. An election is no reason to send clients elsewhere, as it is over before they have done so: NOT_SERVING comes
-//! only after some election timeouts without a leader.
+//! SERVING means that this node can get a write committed and serve a linearizable read: it is a member and reaches a
+//! leader that has a quorum. The node probes this continuously, because neither a leader nor its followers would
+//! otherwise notice a lost quorum. An election ends before clients could move elsewhere, so NOT_SERVING is reported
+//! only after several election timeouts without a leader.
 //!
-//! Another name, [`LIVENESS`], is for those who end processes that are ill: a restart brings no quorum back.
+//! Supervisors that kill unhealthy processes should check [`LIVENESS`] instead: a restart does not restore a quorum.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -22,17 +22,17 @@ const HEALTH_NAMES: [&str; 6] =
 /// SERVING as long as the process answers.
 const LIVENESS: &str = "liveness";
 
-/// How many longest election timeouts without a leader are an ordinary election.
+/// The time without a leader that still counts as an ordinary election, in maximum election timeouts.
 const GRACE: u32 = 3;
 
-/// The health of the node as `grpc.health.v1` tells it.
+/// Sets the status that `grpc.health.v1` reports.
 #[derive(Clone)]
 pub struct Health {
     reporter: HealthReporter,
 }
 
 impl Health {
-    /// A node that is not ready yet.
+    /// Starts as NOT_SERVING.
     pub(super) async fn new(reporter: HealthReporter) -> Health {
         reporter.set_service_status(LIVENESS, ServingStatus::Serving).await;
         let health = Health { reporter };
@@ -40,7 +40,7 @@ impl Health {
         health
     }
 
-    /// Whether the node is ready to serve. Who watches the health hears of each call.
+    /// Sets whether the node is ready to serve. Every call notifies the clients that watch the health.
     pub async fn set(&self, ready: bool) {
         let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
         for name in HEALTH_NAMES {
@@ -48,19 +48,17 @@ impl Health {
         }
     }
 
-    /// Keeps the health of a node that is ready true to what it can do. `election` is the longest election timeout.
-    pub async fn keep(&self, node: &Node, election: Duration) -> Infallible {
-        let mut sight = Sight::default();
+    /// The background task that keeps the status of a ready node current. `election` is the maximum election timeout.
+    pub(crate) async fn monitor(&self, node: &Node, election: Duration) -> Infallible {
+        let mut outage = Outage::default();
         loop {
             tokio::time::sleep(election / 2).await;
             let reached = node.reaches_quorum().await;
-            if let Some(serves) = sight.change(reached, Instant::now(), election * GRACE) {
+            if let Some(serves) = outage.change(reached, Instant::now(), election * GRACE) {
                 if serves {
-                    tracing::info!("a leader with a quorum is reached again: health says SERVING");
+                    tracing::info!("a leader with a quorum is reachable again: health is SERVING");
                 } else {
-                    tracing::warn!(
-                        "no leader with a quorum is reached: health says NOT_SERVING; local reads are answered"
-                    );
+                    tracing::warn!("no leader with a quorum is reachable: health is NOT_SERVING; local reads work");
                 }
                 self.set(serves).await;
             }
@@ -68,24 +66,24 @@ impl Health {
     }
 }
 
-/// Whether a leader with a quorum is in sight.
+/// Tracks how long no leader with a quorum has been reachable.
 #[derive(Default)]
-struct Sight {
+struct Outage {
     lost: Option<Instant>,
-    told: bool,
+    reported: bool,
 }
 
-impl Sight {
-    /// What to tell now, if it is something else than before.
+impl Outage {
+    /// Records the result of a probe. Returns the new serving status if it has changed.
     fn change(&mut self, reached: bool, now: Instant, grace: Duration) -> Option<bool> {
         if reached {
             self.lost = None;
-            return std::mem::take(&mut self.told).then_some(true);
+            return std::mem::take(&mut self.reported).then_some(true);
         }
         let lost = *self.lost.get_or_insert(now);
-        let news = !self.told && now - lost >= grace;
-        self.told |= news;
-        news.then_some(false)
+        let due = !self.reported && now - lost >= grace;
+        self.reported |= due;
+        due.then_some(false)
     }
 }
 
@@ -94,9 +92,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_election_is_no_news_and_a_quorum_that_is_gone_is_told_once() {
-        let (mut sight, start, grace) = (Sight::default(), Instant::now(), Duration::from_secs(3));
-        let mut at = |seconds, reached| sight.change(reached, start + Duration::from_secs(seconds), grace);
+    fn an_election_is_ignored_and_a_lost_quorum_is_reported_once() {
+        let (mut outage, start, grace) = (Outage::default(), Instant::now(), Duration::from_secs(3));
+        let mut at = |seconds, reached| outage.change(reached, start + Duration::from_secs(seconds), grace);
         assert_eq!([at(0, true), at(1, false), at(3, false), at(4, true)], [None; 4]);
         assert_eq!([at(5, false), at(7, false), at(8, false), at(9, false)], [None, None, Some(false), None]);
         assert_eq!([at(10, true), at(11, true), at(12, false)], [Some(true), None, None]);

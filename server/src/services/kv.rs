@@ -1,7 +1,5 @@
 //! `calamus.v1.Kv` and `Ranges`: transactions and reads, on any node.
 
-use std::pin::Pin;
-
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::btree::ReadError;
@@ -10,126 +8,98 @@ use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
     CloseSessionRequest, CloseSessionResponse, Consistency, Entry, GetRequest, GetResponse, ListTreesRequest,
     ListTreesResponse, OpenSessionRequest, OpenSessionResponse, ResolveRequest, ResolveResponse, ScanRequest,
-    ScanResponse, SplitRequest, SplitResponse, TreeInfo, TxnRequest, TxnResponse,
+    SplitRequest, SplitResponse, TreeInfo, TxnRequest, TxnResponse,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::execute::range::KeyRange;
-use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::{read_pool, scan};
 use crate::services::status::of_txn_error;
 
-/// The service of one node.
+#[derive(Clone)]
 pub struct KvService {
-    node: Node,
+    pub node: Node,
 }
 
-impl KvService {
-    /// Serves `node`.
-    pub fn new(node: Node) -> KvService {
-        KvService { node }
-    }
-}
-
-/// The consistency that a request names.
+/// Decodes the consistency level of a request.
 pub fn consistency(number: i32) -> Result<Consistency, TxnError> {
-    Consistency::try_from(number).map_err(|_| {
-        TxnError::invalid(
-            reason::BAD_OPERATION,
-            format!("there is no consistency number {number}; 0 is linearizable, 1 is local"),
-        )
-    })
+    let message = || format!("there is no consistency number {number}; 0 is linearizable, 1 is local");
+    Consistency::try_from(number).map_err(|_| TxnError::invalid(reason::BAD_OPERATION, message()))
 }
 
 #[tonic::async_trait]
 impl Kv for KvService {
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let answer = self.node.txn(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
+        reply(self.node.txn(request.into_inner()).await)
     }
 
-    async fn open_session(
-        &self,
-        request: Request<OpenSessionRequest>,
-    ) -> Result<Response<OpenSessionResponse>, Status> {
-        let answer = self.node.open_session(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn open_session(&self, request: Request<OpenSessionRequest>) -> Reply<OpenSessionResponse> {
+        reply(self.node.open_session(request.into_inner()).await)
     }
 
-    async fn close_session(
-        &self,
-        request: Request<CloseSessionRequest>,
-    ) -> Result<Response<CloseSessionResponse>, Status> {
-        let answer = self.node.close_session(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn close_session(&self, request: Request<CloseSessionRequest>) -> Reply<CloseSessionResponse> {
+        reply(self.node.close_session(request.into_inner()).await)
     }
 
-    async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveResponse>, Status> {
-        let answer = self.node.resolve(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<ResolveResponse> {
+        reply(self.node.resolve(request.into_inner()).await)
     }
 
-    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let request = request.into_inner();
-        self.get_one(request).await.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
+        reply(self.get_one(request.into_inner()).await)
     }
 
-    type ScanStream = Pin<Box<dyn Stream<Item = Result<ScanResponse, Status>> + Send>>;
+    type ScanStream = scan::ScanStream;
 
-    async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let stream = scan::start(&self.node, request.into_inner()).await.map_err(|error| of_txn_error(&error))?;
-        Ok(Response::new(Box::pin(stream)))
+    async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
+        reply(scan::start(&self.node, request.into_inner()).await)
     }
 
-    async fn list_trees(&self, request: Request<ListTreesRequest>) -> Result<Response<ListTreesResponse>, Status> {
-        let request = request.into_inner();
-        self.trees(request).await.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
+        reply(self.trees(request.into_inner()).await)
     }
 }
 
 #[tonic::async_trait]
 impl Ranges for KvService {
-    async fn split(&self, request: Request<SplitRequest>) -> Result<Response<SplitResponse>, Status> {
-        self.first_part(request.into_inner()).await.map(Response::new).map_err(|error| of_txn_error(&error))
+    async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
+        reply(self.first_part(request.into_inner()).await)
     }
 }
 
-/// A value of no more bytes is copied on the thread that serves the call; a larger one, whose pages may have to come from the
-/// disk, on a thread for such work: the same threads run the consensus, whose heartbeats must not wait for pages.
+type Reply<T> = Result<Response<T>, Status>;
+
+fn reply<T>(result: Result<T, TxnError>) -> Reply<T> {
+    result.map(Response::new).map_err(|error| of_txn_error(&error))
+}
+
+/// The largest value that is copied on the worker thread of the call. Larger values may need disk reads and go to the
+/// read pool, because the workers also run the consensus, whose heartbeats must not wait for the disk.
 pub const INLINE_BYTES: usize = 64 << 10;
 
-/// An entry that was looked for.
-enum Found {
+/// The result of a lookup that copies the value only if it is small.
+enum Lookup {
     Missing,
     Small(Entry),
     Large,
 }
 
-fn find(txn: &ReadTxn, tree: &str, key: &Bytes, most_bytes: usize) -> Result<Found, ReadError> {
-    let Some(found) = txn.get(tree, key)? else { return Ok(Found::Missing) };
-    if found.value.len() > most_bytes {
-        return Ok(Found::Large);
+fn find(txn: &ReadTxn, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Lookup, ReadError> {
+    let Some(found) = txn.get(tree, key)? else { return Ok(Lookup::Missing) };
+    if found.value.len() > max_bytes {
+        return Ok(Lookup::Large);
     }
-    Ok(Found::Small(Entry { key: key.clone(), value: found.value.to_vec()?.into(), version: found.version.0 }))
+    Ok(Lookup::Small(Entry { key: key.clone(), value: found.value.to_vec()?.into(), version: found.version.0 }))
 }
 
-/// Copies an entry on a thread of its own; the snapshot goes there and ends there.
+/// Copies a large entry in the read pool, and drops the snapshot there.
 async fn copy_large(txn: ReadTxn, tree: String, key: Bytes) -> Result<Option<Entry>, TxnError> {
-    let copied = read_pool::run(move || find(&txn, &tree, &key, usize::MAX)).await;
-    match copied {
-        Ok(Ok(Found::Small(entry))) => Ok(Some(entry)),
-        Ok(Ok(Found::Missing | Found::Large)) => {
-            unreachable!("a snapshot shows what it showed, and no limit was given")
-        }
-        Ok(Err(error)) => Err(scan::read_failed(&error)),
-        Err(_) => Err(broke_off()),
+    match read_pool::run(move || find(&txn, &tree, &key, usize::MAX)).await?.map_err(scan::read_failed)? {
+        Lookup::Small(entry) => Ok(Some(entry)),
+        Lookup::Missing | Lookup::Large => unreachable!("the snapshot contains the entry, and there is no size limit"),
     }
-}
-
-fn broke_off() -> TxnError {
-    TxnError::not_committed(reason::STORAGE, "the read broke off inside the node; see its log")
 }
 
 impl KvService {
@@ -139,15 +109,10 @@ impl KvService {
         scan::check_key(&request.key)?;
         let (txn, read_point) = self.node.read_at_least(consistency, request.at_least.unwrap_or_default()).await?;
         let found = find(&txn, &request.tree, &request.key, INLINE_BYTES);
-        let entry = match found.map_err(|error| scan::read_failed(&error))? {
-            Found::Small(entry) => Some(entry),
-            Found::Large => copy_large(txn, request.tree, request.key).await?,
-            Found::Missing => {
-                if txn.tree(&request.tree).map_err(|error| scan::read_failed(&error))?.is_none() {
-                    return Err(scan::no_such_tree(&request.tree));
-                }
-                None
-            }
+        let entry = match found.map_err(scan::read_failed)? {
+            Lookup::Small(entry) => Some(entry),
+            Lookup::Large => copy_large(txn, request.tree, request.key).await?,
+            Lookup::Missing => scan::check_tree_exists(&txn, &request.tree).map(|()| None)?,
         };
         Ok(GetResponse { entry, read_point: Some(read_point) })
     }
@@ -159,7 +124,7 @@ impl KvService {
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
         let bounds = whole.clone();
         let part = read_pool::run(move || txn.read_part_ahead(&tree, bounds.start(), bounds.end(), false)).await;
-        let (_, next) = part.map_err(|_| broke_off())?.map_err(|error| scan::read_failed(&error))?;
+        let (_, next) = part?.map_err(scan::read_failed)?;
         let (first, rest) = next.map(|key| whole.split_at(key.into())).unzip();
         Ok(SplitResponse { first: Some(first.or(range).unwrap_or_default()), rest })
     }
@@ -167,10 +132,10 @@ impl KvService {
     async fn trees(&self, request: ListTreesRequest) -> Result<ListTreesResponse, TxnError> {
         let seen = request.at_least.unwrap_or_default();
         let (txn, read_point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
-        // There may be any number of them.
-        let listed = read_pool::run(move || txn.trees()).await.map_err(|_| broke_off())?;
+        // The number of trees is unbounded, so list them in the read pool.
+        let listed = read_pool::run(move || txn.trees()).await?;
         let trees = listed
-            .map_err(|error| scan::read_failed(&error))?
+            .map_err(scan::read_failed)?
             .into_iter()
             .filter(|(name, _)| request.include_system || !name.starts_with('$'))
             .map(|(name, state)| TreeInfo { name, entries: state.entries, pages: state.pages })
@@ -186,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_large_value_is_known_before_it_is_copied() {
+    async fn a_large_value_is_detected_before_it_is_copied() {
         let temp = tempfile::tempdir().unwrap();
         let database = Database::open(temp.path()).unwrap();
         let put_both = |txn: &mut calamus_engine::Batch| {
@@ -195,10 +160,10 @@ mod tests {
             txn.put("t", b"large", &vec![2; INLINE_BYTES + 1])
         };
         database.write(put_both).unwrap();
-        let look = |key: &'static str| find(&database.read(), "t", &Bytes::from(key), INLINE_BYTES).unwrap();
-        assert!(matches!(look("small"), Found::Small(entry) if entry.value.len() == INLINE_BYTES));
-        assert!(matches!(look("none"), Found::Missing));
-        assert!(matches!(look("large"), Found::Large));
+        let lookup = |key: &'static str| find(&database.read(), "t", &Bytes::from(key), INLINE_BYTES).unwrap();
+        assert!(matches!(lookup("small"), Lookup::Small(entry) if entry.value.len() == INLINE_BYTES));
+        assert!(matches!(lookup("none"), Lookup::Missing));
+        assert!(matches!(lookup("large"), Lookup::Large));
         let copied = copy_large(database.read(), "t".to_owned(), "large".into()).await.unwrap().unwrap();
         assert!(copied.value == vec![2; INLINE_BYTES + 1] && copied.version == 1);
     }

@@ -1,15 +1,28 @@
-//! The gRPC services of a node, and their mounting on one port.
+//! The gRPC services of a node, all served on one port.
 //!
-//! Contract: messages up to [`calamus_proto::MAX_MESSAGE_BYTES`] are taken and given; a longer one is refused by the
-//! transport before it is read. Health says SERVING only while the node is ready and reaches a quorum. No page of the map is
-//! referred to across an await: answers are copied first. A call that names another cluster is refused before a service sees it.
+//! A request passes `admission.rs` and then the file of its service, which calls [`Node`]. [`status`] converts errors.
+//!
+//! - Messages are limited to [`MAX_MESSAGE_BYTES`]. The transport rejects a longer message before reading it.
+//! - Health is SERVING only while the node is ready and reaches a quorum.
+//! - No reference to a mapped page is held across an await: responses are copied first.
+//!
+//! # Adding a gRPC call
+//!
+//! 1. Declare the call and its messages in a `.proto` file of the `proto` crate. The build generates the trait method.
+//! 2. Implement the method in the file of its service, such as `kv.rs` or `cluster.rs`. Logic that involves the log or
+//!    the membership belongs in a method of [`Node`]. Use `on_leader!` in `cluster.rs` for a call that only the leader
+//!    can run, and `read_pool::run` for a read that may wait for the disk.
+//! 3. Convert errors with [`status`], so that the client learns whether anything was committed.
+//! 4. For a new service, also add it to [`routes`] and to `HEALTH_NAMES` in `health.rs`. If it serves application data,
+//!    add it to `DATA_SERVICES` in `admission.rs`. Prefer a new service when other programs implement the existing
+//!    trait.
+//! 5. Add a method to the `client` crate, a command to `cli/` if operators need one, and a test to `server/tests/`.
 
 pub(crate) mod admission;
 mod backup;
 mod cluster;
 mod health;
 mod kv;
-mod of_cluster;
 mod read_pool;
 mod scan;
 mod seed_stream;
@@ -27,12 +40,12 @@ use tonic::service::Routes;
 
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
-use crate::planted;
+use crate::config::faults;
 use crate::seeding::Wishes;
+use crate::watch::Watches;
 pub use health::Health;
-use of_cluster::OfCluster;
 
-/// All services of `node`, and the reporter of their health, which starts as NOT_SERVING.
+/// Builds all services of `node`, and the handle that sets their health. Health starts as NOT_SERVING.
 pub async fn routes(
     node: &Node,
     targets: Targets,
@@ -46,24 +59,24 @@ pub async fn routes(
             .register_encoded_file_descriptor_set(calamus_proto::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    // Many tools still ask for the first version only.
+    // Many tools still use only the v1alpha reflection protocol.
     let (reflection, reflection_alpha) = (described().build_v1()?, described().build_v1alpha()?);
-    let cluster_id = node.engine().identity().cluster_id;
-    let kv = KvServer::new(kv::KvService::new(node.clone()))
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let cluster = ClusterServer::new(cluster::ClusterService::new(node.clone(), wishes))
+    let kv = kv::KvService { node: node.clone() };
+    let ranges = RangesServer::new(kv.clone());
+    let kv =
+        KvServer::new(kv).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let cluster = ClusterServer::new(cluster::ClusterService { node: node.clone(), wishes })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let backup = BackupServer::new(backup::BackupService::new(node.clone(), targets, runs))
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let watch = WatchServer::new(watch::WatchService::new(node.clone())).max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let routes = if planted::kv_is_shut() { Routes::default() } else { Routes::new(OfCluster::new(cluster_id, kv)) };
+    let watch = WatchServer::new(Watches::new(node.clone())).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let routes = if faults::kv_is_shut() { Routes::default() } else { Routes::new(kv) };
     let routes = routes
-        .add_service(OfCluster::new(cluster_id, RangesServer::new(kv::KvService::new(node.clone()))))
-        .add_service(OfCluster::new(cluster_id, watch))
-        .add_service(OfCluster::new(cluster_id, cluster))
-        .add_service(OfCluster::new(cluster_id, backup))
+        .add_service(ranges)
+        .add_service(watch)
+        .add_service(cluster)
+        .add_service(backup)
         .add_service(node.raft_server())
         .add_service(health_server)
         .add_service(reflection)

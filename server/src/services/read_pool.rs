@@ -1,25 +1,26 @@
-//! Reads that copy much: on threads for such work, and a few at a time.
+//! Runs large reads on tokio's blocking threads, a limited number at a time.
 //!
-//! Large transactions run on threads of the same kind, of which a runtime has a limited number. However many scans and gets of
-//! long values there are, and however slow the disk is, a transaction finds a thread.
+//! Large transactions share those threads. The limit ensures that a transaction always finds a thread, however many
+//! reads are waiting and however slow the disk is.
 
+use calamus_replication::error::{TxnError, reason};
 use tokio::sync::Semaphore;
-use tokio::task::JoinError;
 
-/// Reads that run at the same time. A disk is busy with fewer.
-const AT_A_TIME: usize = 64;
+/// Enough to saturate a disk.
+const MAX_CONCURRENT_READS: usize = 64;
 
-static ROOM: Semaphore = Semaphore::const_new(AT_A_TIME);
+static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_READS);
 
-/// Runs a read on a thread for such work, when there is room. The error is that of a read that panicked.
-pub async fn run<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    let room = ROOM.acquire().await.expect("it is never closed");
+/// Waits for a permit and runs `read` on a blocking thread. Fails only if `read` panics.
+pub async fn run<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, TxnError> {
+    let permit = PERMITS.acquire().await.expect("the semaphore is never closed");
     let read = move || {
-        // The thread is busy until the end, whether anyone still waits for it or not.
-        let _room = room;
+        // Hold the permit until the read ends, even if the caller is cancelled: the thread stays busy.
+        let _permit = permit;
         read()
     };
-    tokio::task::spawn_blocking(read).await
+    let panicked = |_| TxnError::not_committed(reason::STORAGE, "the read failed inside the node; see its log");
+    tokio::task::spawn_blocking(read).await.map_err(panicked)
 }
 
 #[cfg(test)]
@@ -39,7 +40,7 @@ mod tests {
                 tokio::spawn(run(move || drop(wait.lock().map(|wait| wait.recv()))))
             })
             .collect();
-        while ROOM.available_permits() > 0 {
+        while PERMITS.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
         // A runtime has 512 of these threads.

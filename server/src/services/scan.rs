@@ -1,9 +1,10 @@
 //! `Kv.Scan`: a range as a stream of chunks.
 //!
-//! A chunk is copied out of the read transaction in a blocking task, which owns the transaction meanwhile and gives it
-//! back; between two chunks nothing but the last key is remembered, so no slice of the map lives across an await. The
-//! channel holds one chunk: a slow client holds its snapshot, a chunk or two, and no thread. A snapshot that is held
-//! for too long is expired by the engine, and the stream ends with an error that says so.
+//! A task in the read pool takes the snapshot, copies one chunk and returns the snapshot. Only the last key is kept
+//! between chunks, so no reference to a mapped page is held across an await.
+//!
+//! The channel holds one chunk, so a slow client occupies its snapshot and up to two chunks, but no thread. If it holds
+//! the snapshot too long, the engine expires it and the stream ends with an error.
 
 use std::time::Duration;
 
@@ -23,39 +24,36 @@ use super::kv::{INLINE_BYTES, consistency};
 use super::read_pool;
 use crate::services::status::of_txn_error;
 
-/// About how many bytes of keys and values go into a message; one larger entry goes alone.
+/// The approximate size of the keys and values in one message. A larger entry is sent alone.
 const CHUNK_BYTES: usize = 1 << 20;
-/// A scan of no more entries than this begins at once, on the thread that serves the call: it copies there what is small
-/// (see `kv::INLINE_BYTES`), and the rest as other scans do.
+/// A scan limited to this many entries copies its first [`INLINE_BYTES`] directly on the worker thread of the call.
 const INLINE_ENTRIES: u64 = 32;
-/// How often a scan whose client takes no chunk looks whether its snapshot was expired: it must be dropped then, because
-/// the engine waits for that.
-const EXPIRY_LOOK: Duration = Duration::from_millis(100);
-/// What an entry counts beside its key and value, in bytes.
+/// How often a scan with a stalled client checks whether its snapshot has expired. The engine waits until an expired
+/// snapshot is dropped.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The size charged per entry in addition to its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 16;
 
-/// The answer to a scan.
+/// The response stream of a scan.
 pub type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
-/// Begins a scan: takes its snapshot, and copies chunks as the client takes them.
+/// Opens a snapshot and starts a scan that copies chunks as fast as the client consumes them.
 pub async fn start(node: &Node, request: ScanRequest) -> Result<ScanStream, TxnError> {
     let consistency = consistency(request.consistency)?;
     check_tree_name(&request.tree)?;
     let seen = request.at_least.unwrap_or_default();
     let mut scan = Scan::new(request)?;
     let (txn, read_point) = node.read_at_least(consistency, seen).await?;
-    if txn.tree(&scan.tree).map_err(|error| read_failed(&error))?.is_none() {
-        return Err(no_such_tree(&scan.tree));
-    }
+    check_tree_exists(&txn, &scan.tree)?;
     let (sender, receiver) = mpsc::channel(1);
     let mut read_point = Some(read_point);
     if scan.left.is_some_and(|left| left <= INLINE_ENTRIES) {
-        let small = Chunk { most_bytes: INLINE_BYTES, larger_alone: false };
-        let entries = scan.next_chunk(&txn, small).map_err(|error| read_failed(&error))?;
-        // Nothing at all: the first entry is a large one.
+        let small = ChunkLimit { max_bytes: INLINE_BYTES, larger_alone: false };
+        let entries = scan.next_chunk(&txn, small).map_err(read_failed)?;
+        // An empty chunk in an unfinished scan means that the first entry is too large to copy here.
         if scan.done || !entries.is_empty() {
             let first = ScanResponse { entries, read_point: read_point.take() };
-            sender.try_send(Ok(first)).expect("the channel has room for one");
+            sender.try_send(Ok(first)).expect("the channel is empty");
         }
     }
     if !scan.done {
@@ -64,79 +62,66 @@ pub async fn start(node: &Node, request: ScanRequest) -> Result<ScanStream, TxnE
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Copies chunk after chunk until the range ends, the client goes, or the snapshot is expired.
+/// Sends chunks until the range ends, the client disconnects or the snapshot expires.
 async fn produce(
     mut scan: Scan,
     mut txn: ReadTxn,
     mut read_point: Option<ReadPoint>,
     sender: mpsc::Sender<Result<ScanResponse, Status>>,
 ) {
-    loop {
-        let copied = read_pool::run(move || {
-            let entries = scan.next_chunk(&txn, CHUNK);
-            (scan, txn, entries)
-        });
-        let Ok((its_scan, its_txn, entries)) = copied.await else {
-            // The copy panicked, and the panic has been reported; the client must not take the range for complete.
-            let lost = TxnError::not_committed(reason::STORAGE, "the scan broke off inside the node; see its log");
-            let _ = sender.send(Err(of_txn_error(&lost))).await;
-            return;
+    let last = loop {
+        let copied = read_pool::run(move || (scan.next_chunk(&txn, CHUNK), scan, txn));
+        let entries;
+        (entries, scan, txn) = match copied.await {
+            Ok(copied) => copied,
+            // The copy panicked. Send an error, so that the client does not mistake the range for complete.
+            Err(error) => break Err(error),
         };
-        (scan, txn) = (its_scan, its_txn);
-        let message = match entries {
-            Ok(entries) => Ok(ScanResponse { entries, read_point: read_point.take() }),
-            Err(error) => Err(of_txn_error(&read_failed(&error))),
+        let last = match entries.map(|entries| ScanResponse { entries, read_point: read_point.take() }) {
+            Ok(message) if !scan.done => tokio::select! {
+                permit = sender.reserve() => {
+                    let Ok(permit) = permit else { return };
+                    permit.send(Ok(message));
+                    continue;
+                }
+                () = until_expired(&txn) => Err(ReadError::Expired),
+            },
+            last => last,
         };
-        if scan.done || message.is_err() {
-            // The snapshot is not held for a client that takes its time over the last chunk.
-            drop(txn);
-            let _ = sender.send(message).await;
-            return;
-        }
-        let expired = tokio::select! {
-            room = sender.reserve() => {
-                let Ok(room) = room else { return };
-                room.send(message);
-                false
-            }
-            () = until_expired(&txn) => true,
-        };
-        if expired {
-            // What holds back the engine goes at once; the client learns of it when it takes the next chunk.
-            drop(txn);
-            let _ = sender.send(Err(of_txn_error(&read_failed(&ReadError::Expired)))).await;
-            return;
-        }
-    }
+        // Release the snapshot before waiting for the client to take the last message.
+        drop(txn);
+        break last.map_err(read_failed);
+    };
+    let _ = sender.send(last.map_err(|error| of_txn_error(&error))).await;
 }
 
 async fn until_expired(txn: &ReadTxn) {
     while !txn.is_expired() {
-        tokio::time::sleep(EXPIRY_LOOK).await;
+        tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
     }
 }
 
-/// How much goes into a chunk.
+/// The size limit of a chunk.
 #[derive(Clone, Copy)]
-struct Chunk {
-    /// Of keys, values and overhead.
-    most_bytes: usize,
-    /// Whether an entry that is larger goes alone, or is left for another chunk.
+struct ChunkLimit {
+    /// Counts keys, values and overhead.
+    max_bytes: usize,
+    /// Whether a larger entry forms a chunk of its own. Otherwise it is left for the next chunk.
     larger_alone: bool,
 }
 
-/// A chunk as it is sent.
-const CHUNK: Chunk = Chunk { most_bytes: CHUNK_BYTES, larger_alone: true };
+/// The limit for chunks that are copied in the read pool.
+const CHUNK: ChunkLimit = ChunkLimit { max_bytes: CHUNK_BYTES, larger_alone: true };
 
-/// A scan between two chunks.
+/// The state of a scan between chunks.
 struct Scan {
     tree: String,
     range: KeyRange,
     reverse: bool,
     keys_only: bool,
-    /// How many entries may still be given; `None` for all.
+    /// The number of entries that may still be returned; `None` means no limit.
     left: Option<u64>,
-    /// The key that was given last.
+    /// The last key returned.
     last: Option<Bytes>,
     done: bool,
 }
@@ -145,19 +130,12 @@ impl Scan {
     fn new(request: ScanRequest) -> Result<Scan, TxnError> {
         let range = KeyRange::from_message(request.range.as_ref())
             .map_err(|(word, text)| TxnError::invalid(word, format!("the range to scan: {text}")))?;
-        Ok(Scan {
-            tree: request.tree,
-            range,
-            reverse: request.reverse,
-            keys_only: request.keys_only,
-            left: (request.limit > 0).then_some(request.limit),
-            last: None,
-            done: false,
-        })
+        let ScanRequest { tree, reverse, keys_only, limit, .. } = request;
+        Ok(Scan { tree, range, reverse, keys_only, left: (limit > 0).then_some(limit), last: None, done: false })
     }
 
-    /// Copies the next chunk, and sets `done` with the last one.
-    fn next_chunk(&mut self, txn: &ReadTxn, chunk: Chunk) -> Result<Vec<Entry>, ReadError> {
+    /// Copies the next chunk, and sets `done` if it is the last.
+    fn next_chunk(&mut self, txn: &ReadTxn, chunk: ChunkLimit) -> Result<Vec<Entry>, ReadError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         self.done = true;
@@ -166,7 +144,7 @@ impl Scan {
         while at_entry && self.range.contains(cursor.key()) && self.left != Some(0) {
             let value_bytes = if self.keys_only { 0 } else { cursor.value().len() };
             let size = cursor.key().len() + value_bytes + ENTRY_OVERHEAD_BYTES;
-            if bytes + size > chunk.most_bytes && (bytes > 0 || !chunk.larger_alone) {
+            if bytes + size > chunk.max_bytes && (bytes > 0 || !chunk.larger_alone) {
                 self.done = false;
                 break;
             }
@@ -182,7 +160,7 @@ impl Scan {
         Ok(entries)
     }
 
-    /// Goes to the first entry of the next chunk. `false` if there is none.
+    /// Positions the cursor on the first entry of the next chunk. Returns `false` if no entry remains.
     fn seek(&self, cursor: &mut Cursor<'_, ReadTxn>) -> Result<bool, ReadError> {
         let given = self.last.as_deref();
         if !self.reverse {
@@ -190,7 +168,7 @@ impl Scan {
             let found = if from.is_empty() { cursor.first()? } else { cursor.seek(from)? };
             return if found && given == Some(cursor.key()) { cursor.next() } else { Ok(found) };
         }
-        // Backwards, both the end of the range and the last key given are excluded.
+        // A reverse scan excludes both the end of the range and the last key returned.
         match given.or(self.range.end()) {
             None => cursor.last(),
             Some(below) => {
@@ -201,42 +179,39 @@ impl Scan {
     }
 }
 
-/// Refuses what is no name of a client's tree.
+/// Rejects a tree name that clients may not use.
 pub fn check_tree_name(tree: &str) -> Result<(), TxnError> {
     validate::check_tree(tree).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
 }
 
-/// Refuses what is no key.
+/// Rejects an invalid key.
 pub fn check_key(key: &[u8]) -> Result<(), TxnError> {
     validate::check_key(key, &Limits::default()).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
 }
 
-/// The tree that a read names is not there.
-pub fn no_such_tree(tree: &str) -> TxnError {
-    TxnError::invalid(
-        reason::NO_SUCH_TREE,
-        format!(
-            "there is no tree {tree:?}; the first put into a tree makes it, and ListTrees shows those that are there"
-        ),
-    )
+/// Rejects a read from a tree that does not exist.
+pub fn check_tree_exists(txn: &ReadTxn, tree: &str) -> Result<(), TxnError> {
+    if txn.tree(tree).map_err(read_failed)?.is_some() {
+        return Ok(());
+    }
+    let message = format!("there is no tree {tree:?}; the first put creates a tree, and ListTrees lists all trees");
+    Err(TxnError::invalid(reason::NO_SUCH_TREE, message))
 }
 
-/// A read that failed: it has changed nothing.
-pub fn read_failed(error: &ReadError) -> TxnError {
+/// Converts an engine read error for the client.
+pub fn read_failed(error: ReadError) -> TxnError {
     match error {
         ReadError::Expired => TxnError::not_committed(
             reason::READER_EXPIRED,
-            format!("the read was broken off: {error}; read again from the last key, with a lower limit"),
+            format!("the read was aborted: {error}; read again from the last key, with a lower limit"),
         ),
         ReadError::OtherKind(_) => TxnError::invalid(
             reason::TREE_KIND,
-            "the tree has many values under a key, and is read by programs that embed the engine; nothing was read",
+            "this is a multi-value tree, which only programs that embed the engine can read; nothing was read",
         ),
         other => TxnError::not_committed(
             reason::STORAGE,
-            format!(
-                "this node could not read its pages: {other}; ask another node, and run `calamus check` on this one"
-            ),
+            format!("this node cannot read its pages: {other}; use another node, and run `calamus check` here"),
         ),
     }
 }
@@ -247,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// Entries of these lengths, under the keys 0, 1, ...
+    /// Creates a database with values of these lengths under the keys 0, 1, ...
     fn database(directory: &std::path::Path, lengths: &[usize]) -> Database {
         let database = Database::open(directory).unwrap();
         let put_all = |txn: &mut calamus_engine::Batch| {
@@ -262,8 +237,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_large_is_left_for_a_chunk_that_is_copied_elsewhere() {
-        let small = Chunk { most_bytes: INLINE_BYTES, larger_alone: false };
+    fn the_inline_chunk_stops_before_a_large_entry() {
+        let small = ChunkLimit { max_bytes: INLINE_BYTES, larger_alone: false };
         for (lengths, at_once) in [([10, INLINE_BYTES, 10], 1), ([INLINE_BYTES, 10, 10], 0), ([10, 20, 30], 3)] {
             let temp = tempfile::tempdir().unwrap();
             let txn = database(temp.path(), &lengths).read();

@@ -1,13 +1,13 @@
-//! The one place where errors become gRPC codes.
+//! Converts every error of the services to a gRPC status.
 //!
 //! | class | code |
 //! | --- | --- |
 //! | the request itself is wrong | INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE |
-//! | nothing happened, for a reason that passes | UNAVAILABLE, RESOURCE_EXHAUSTED, ABORTED, DEADLINE_EXCEEDED |
-//! | the outcome is unknown | DEADLINE_EXCEEDED when the time was over, NOT_FOUND when its session is gone, else UNKNOWN |
-//! | the disk | INTERNAL |
+//! | nothing changed, and the cause is transient | UNAVAILABLE, RESOURCE_EXHAUSTED, ABORTED, DEADLINE_EXCEEDED |
+//! | the outcome is unknown | DEADLINE_EXCEEDED on a timeout, NOT_FOUND when its session is gone, else UNKNOWN |
+//! | a storage failure | INTERNAL |
 //!
-//! A code only says the class. What is certain stands in the [`ErrorDetail`], which goes with every error as binary
+//! The code gives only the class. The exact outcome is in the [`ErrorDetail`], which accompanies every error as binary
 //! metadata under `calamus-error-bin`.
 
 use calamus_engine::backup::{BackupError, ChainError, StoreError};
@@ -22,13 +22,13 @@ use tonic::{Code, Status};
 
 use crate::backup::error::RunError;
 
-/// The status of a transaction or read that did not succeed.
+/// The status for a failed transaction or read.
 #[must_use]
 pub fn of_txn_error(error: &TxnError) -> Status {
     with_detail(code_of(error), error.to_detail())
 }
 
-/// The status of an operation on the cluster that did not succeed.
+/// The status for a failed cluster operation.
 #[must_use]
 pub fn of_node_error(error: &NodeError) -> Status {
     let (code, reason, outcome, retryable) = match error {
@@ -46,17 +46,11 @@ pub fn of_node_error(error: &NodeError) -> Status {
         NodeError::NotLeader { leader: Some(leader) } => leader.address.clone(),
         _ => String::new(),
     };
-    let detail = ErrorDetail {
-        outcome: outcome.into(),
-        message: error.to_string(),
-        reason: reason.to_owned(),
-        leader,
-        retryable,
-    };
-    with_detail(code, detail)
+    let (message, reason) = (error.to_string(), reason.to_owned());
+    with_detail(code, ErrorDetail { outcome: outcome.into(), message, reason, leader, retryable })
 }
 
-/// The status of what was asked about backups and did not succeed. No data of the cluster was changed in any case.
+/// The status for a failed backup call. Such a failure never changes the cluster's data.
 #[must_use]
 pub fn of_run_error(error: &RunError) -> Status {
     let (code, reason, retryable) = match error {
@@ -74,14 +68,8 @@ pub fn of_run_error(error: &RunError) -> Status {
         }
         RunError::Backup(_) => (Code::FailedPrecondition, reason::REFUSED, false),
     };
-    let detail = ErrorDetail {
-        outcome: NOT_COMMITTED.into(),
-        message: error.to_string(),
-        reason: reason.to_owned(),
-        leader: String::new(),
-        retryable,
-    };
-    with_detail(code, detail)
+    let (message, reason) = (error.to_string(), reason.to_owned());
+    with_detail(code, ErrorDetail { outcome: NOT_COMMITTED.into(), message, reason, leader: String::new(), retryable })
 }
 
 fn code_of_chain(error: &ChainError) -> (Code, &'static str, bool) {
@@ -94,7 +82,7 @@ fn code_of_chain(error: &ChainError) -> (Code, &'static str, bool) {
 
 const NOT_COMMITTED: OutcomeClass = OutcomeClass::NotCommitted;
 
-/// A status with its detail.
+/// Builds a status that carries `detail` in its metadata.
 #[must_use]
 pub fn with_detail(code: Code, detail: ErrorDetail) -> Status {
     let mut metadata = MetadataMap::new();
@@ -129,36 +117,39 @@ fn code_of(error: &TxnError) -> Code {
 }
 
 #[cfg(test)]
+pub(super) fn detail_of(status: &Status) -> ErrorDetail {
+    ErrorDetail::decode(status.metadata().get_bin(ERROR_DETAIL_METADATA).unwrap().to_bytes().unwrap()).unwrap()
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_change_that_waits_for_another_passes_and_one_that_is_refused_does_not() {
-        let said = |error: NodeError| {
+    fn a_busy_change_is_retryable_and_a_refused_change_is_not() {
+        let classify = |error: NodeError| {
             let status = of_node_error(&error);
-            let bytes = status.metadata().get_bin(ERROR_DETAIL_METADATA).unwrap().to_bytes().unwrap();
-            (status.code(), ErrorDetail::decode(bytes).unwrap().retryable)
+            (status.code(), detail_of(&status).retryable)
         };
-        assert_eq!(said(NodeError::Busy("b".to_owned())), (Code::Aborted, true));
-        assert_eq!(said(NodeError::Refused("r".to_owned())), (Code::FailedPrecondition, false));
+        assert_eq!(classify(NodeError::Busy("b".to_owned())), (Code::Aborted, true));
+        assert_eq!(classify(NodeError::Refused("r".to_owned())), (Code::FailedPrecondition, false));
     }
 
     #[test]
-    fn what_cannot_be_backed_up_now_passes_and_what_was_asked_wrongly_does_not() {
+    fn only_transient_backup_errors_are_retryable() {
         let busy = RunError::Busy { target: "a".to_owned() };
-        let stranger = RunError::NoTarget { name: "b".to_owned(), known: vec!["a".to_owned()] };
+        let unknown_target = RunError::NoTarget { name: "b".to_owned(), known: vec!["a".to_owned()] };
         let place = StoreError::Other { operation: "the writing", name: "x".to_owned(), message: "503".to_owned() };
         let cases = [
             (busy, Code::Aborted, true),
-            (stranger, Code::NotFound, false),
+            (unknown_target, Code::NotFound, false),
             (RunError::Ending, Code::Unavailable, true),
             (RunError::Backup(place.into()), Code::Unavailable, true),
             (RunError::Backup(BackupError::Taken("x".to_owned())), Code::FailedPrecondition, false),
         ];
         for (error, code, retryable) in cases {
             let status = of_run_error(&error);
-            let bytes = status.metadata().get_bin(ERROR_DETAIL_METADATA).unwrap().to_bytes().unwrap();
-            let detail = ErrorDetail::decode(bytes).unwrap();
+            let detail = detail_of(&status);
             assert_eq!((status.code(), detail.retryable, detail.message), (code, retryable, error.to_string()));
         }
     }
@@ -177,8 +168,7 @@ mod tests {
         for (error, code) in cases {
             let status = of_txn_error(&error);
             assert_eq!(status.code(), code, "{error:?}");
-            let bytes = status.metadata().get_bin(ERROR_DETAIL_METADATA).unwrap().to_bytes().unwrap();
-            assert_eq!(TxnError::from_detail(ErrorDetail::decode(bytes).unwrap()), error);
+            assert_eq!(TxnError::from_detail(detail_of(&status)), error);
         }
     }
 }

@@ -1,13 +1,13 @@
-//! What stands in a directory before a node is started on it. Looking changes nothing.
+//! Determines the state of a directory before a node starts on it.
 //!
-//! | node.meta | first-start | other names | decision |
+//! | node.meta | first-start | other files | decision |
 //! | --- | --- | --- | --- |
-//! | there | - | - | `Database`: open it |
-//! | missing | there | - | `Unfinished`: make the database again with what `first-start` says |
+//! | present | - | - | `Database`: open it |
+//! | missing | present | - | `Unfinished`: create the database again from `first-start` |
 //! | missing | missing | none | `New` |
-//! | missing | missing | `restoring` | refused: a restore into it was cut off |
-//! | missing | missing | `cluster` | `Lost`: it was a member's, and its node.meta is gone |
-//! | missing | missing | some | refused: it is something else's directory |
+//! | missing | missing | `restoring` | rejected: a restore was interrupted |
+//! | missing | missing | `cluster` | `MetaLost`: ask the peers for a refill |
+//! | missing | missing | any other | rejected: not a Calamus directory |
 
 use std::path::Path;
 
@@ -17,30 +17,28 @@ use calamus_engine::error::StorageError;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
-use super::first_start::{self, FirstStart};
-use super::{cluster_file, refill};
+use super::first_start::{self, FirstStartFile};
+use super::{cluster_file, refill, small_file};
 use crate::failure::Failure;
 
-/// What stands in a directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// A database.
+pub enum DirectoryState {
+    /// The directory holds a database.
     Database,
-    /// Nothing: the directory is missing or empty.
+    /// The directory is missing or empty.
     New,
-    /// A first start was cut off before the database was whole.
-    Unfinished(FirstStart),
-    /// A node of a cluster had it, and what says what it promised is gone.
-    Lost,
+    /// A first start was interrupted before the database was complete.
+    Unfinished(FirstStartFile),
+    /// The directory belonged to a cluster member, but its `node.meta` is missing.
+    MetaLost,
 }
 
-/// Names that a fresh directory may hold: what a first moment of ours leaves there.
+/// Files that an interrupted start can leave in an otherwise empty directory.
 const HARMLESS: [&str; 5] = ["lock", "pid", "first-start.new", "cluster.new", "setting-aside.new"];
 
-/// The mark that a restore puts into a directory before anything else.
+/// The marker file that a restore creates first.
 const RESTORING: &str = "restoring";
 
-/// Refuses a directory that this process cannot write to. Whatever else is wrong with it is found by [`look`].
+/// Rejects a directory that this process cannot write to. [`inspect`] reports all other problems.
 pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
     let (why, next) = match accessat(CWD, directory, Access::WRITE_OK, AtFlags::EACCESS) {
         Err(Errno::ROFS) => (
@@ -59,56 +57,57 @@ pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Looks at a directory.
-pub fn look(disk: &dyn Disk, directory: &Path) -> Result<Place, Failure> {
+/// Applies the table in the module documentation. Writes nothing.
+pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Failure> {
     let cannot = |error: StorageError| {
-        Failure::new(
-            format!("cannot look into the directory {}", directory.display()),
-            error,
-            "check the path given to --dir, and its permissions",
-        )
+        let what = format!("cannot read the directory {}", directory.display());
+        Failure::new(what, error, "check the path given to --dir, and its permissions")
     };
     if !disk.exists(directory).map_err(cannot)? {
-        return Ok(Place::New);
+        return Ok(DirectoryState::New);
     }
-    // A file in place of a directory fails here.
+    // This fails if the path is a file.
     let names = disk.list_dir(directory).map_err(cannot)?;
     if Engine::exists(disk, directory).map_err(cannot)? {
-        return Ok(Place::Database);
+        return Ok(DirectoryState::Database);
     }
     if names.iter().any(|name| name == first_start::FILE) {
-        let found = FirstStart::read(disk, directory).map_err(cannot)?;
-        return Ok(found.map_or(Place::New, Place::Unfinished));
+        let found = small_file::read_json(disk, directory, first_start::FILE).map_err(cannot)?;
+        return Ok(found.map_or(DirectoryState::New, DirectoryState::Unfinished));
     }
     if names.iter().any(|name| name == RESTORING) {
         return Err(Failure::new(
-            format!("the restore of a backup into {} was cut off", directory.display()),
-            "it has no node.meta yet, and holds the mark of a restore that has not ended",
-            "run the same `calamus restore` again: it begins anew",
+            format!("the restore of a backup into {} was interrupted", directory.display()),
+            "it has no node.meta yet, and holds the marker of an unfinished restore",
+            "run the same `calamus restore` again: it starts over",
         ));
     }
     if names.iter().any(|name| name == cluster_file::FILE) {
-        return Ok(Place::Lost);
+        return Ok(DirectoryState::MetaLost);
     }
     let is_harmless = |name: &str| HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name);
     match names.iter().find(|name| !is_harmless(name)) {
-        None => Ok(Place::New),
+        None => Ok(DirectoryState::New),
         Some(name) => Err(Failure::new(
-            format!("{} is not a directory of Calamus", directory.display()),
+            format!("{} is not a Calamus directory", directory.display()),
             format!("it has no node.meta, and holds `{name}`"),
             "give --dir an empty or a new directory; if this was a node's directory, its node.meta is lost: start the \
-             node in a new directory with its old --name and --join, and it is filled from its peers",
+             node in a new directory with its old --name and --join, and its peers seed it",
         )),
     }
 }
 
-/// Removes what an unfinished first start left, so that it can be made again. Nothing in there was ever promised to
-/// anybody: without node.meta the node has not voted and not acknowledged.
+/// Whether `name` is the folder of a generation, such as `g1`.
+pub fn is_generation(name: &str) -> bool {
+    name.strip_prefix('g').is_some_and(|rest| rest.parse::<u64>().is_ok())
+}
+
+/// Removes the files of an unfinished first start. This is safe: without `node.meta`, the node has neither voted nor
+/// acknowledged anything.
 pub fn clear_unfinished(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     for name in disk.list_dir(directory)? {
         let path = directory.join(&name);
-        let generation = name.strip_prefix('g').is_some_and(|rest| rest.parse::<u64>().is_ok());
-        if generation {
+        if is_generation(&name) {
             disk.remove_dir_all(&path)?;
         } else if name == "vote" || name.ends_with(".new") {
             disk.remove_file(&path)?;

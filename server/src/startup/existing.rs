@@ -1,4 +1,4 @@
-//! The start of a node whose database is there: it is opened, and must be where and what the flags say.
+//! Opens an existing database and checks it against the flags.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,24 +11,26 @@ use tracing::{info, warn};
 
 use super::first_start::{FirstStart, How};
 use super::listen::{self, Listening};
-use super::{Opened, SMALL_FILES_BYTES, cannot_make, check_name, home, hosts, join, open_error, options, patience};
+use super::{
+    Opened, SMALL_FILES_BYTES, cannot_create, check_name, home, hosts, join, join_timeout, open_error, options,
+};
 use crate::config::Endpoint;
-use crate::config::NodeConfig;
+use crate::config::ServeConfig;
 use crate::failure::Failure;
 use crate::peer;
 
-/// How long whoever is at the address of a node that starts has to answer.
-const TWIN_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout for asking whether this node already runs at its previous address.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What became of a directory with a database.
+/// The result of opening an existing database.
 pub enum Existing {
     Opened(Box<Opened>),
-    /// It is damaged beyond opening; why.
+    /// The database is too damaged to open. Holds the reason.
     Damaged(String),
 }
 
 /// Opens the database of `config`.
-pub async fn open_existing(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Existing, Failure> {
+pub async fn open_existing(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Existing, Failure> {
     let dir = &config.dir;
     home::check(&*disk, dir, config.directory_was_moved)?;
     let engine = match Engine::open(disk.clone(), dir, options(config)?) {
@@ -37,31 +39,27 @@ pub async fn open_existing(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<E
         Err(error) => return Err(open_error::explain(dir, &error)),
     };
     engine.keep_free(SMALL_FILES_BYTES);
-    let opened = check_and_listen(config, &disk, &engine).await;
-    if opened.is_err() {
-        engine.close();
-    }
-    let (listening, first_start) = opened?;
+    let (listening, first_start) = check_and_listen(config, &disk, &engine).await.inspect_err(|_| engine.close())?;
     Ok(Existing::Opened(Box::new(Opened { disk, engine, listening, first_start })))
 }
 
-/// Checks the flags against what the directory remembers, and listens.
+/// Checks the flags against the stored identity, and binds the socket.
 async fn check_and_listen(
-    config: &NodeConfig,
+    config: &ServeConfig,
     disk: &Arc<dyn Disk>,
     engine: &Engine,
 ) -> Result<(Listening, Option<FirstStart>), Failure> {
     let dir = &config.dir;
     let identity = engine.identity();
     check_name(config, &identity.name)?;
-    let mut first_start = FirstStart::read(&**disk, dir).map_err(|error| cannot_make(dir, &error))?;
+    let mut first_start = FirstStart::read(&**disk, dir).map_err(|error| cannot_create(dir, &error))?;
     let unfinished = first_start.as_ref().and_then(|found| match &found.how {
         How::Join(host) => Some(host.as_str()),
         How::Bootstrap => None,
     });
     let hosts = hosts(config, unfinished);
     if !hosts.is_empty() {
-        // Who goes on with a first start by --dir alone may have been a member for long.
+        // A node that resumes its first start with only --dir may already be a member, so it needs no response.
         let must_answer = !config.hosts().is_empty() && first_start.is_some();
         let host = check_cluster(config, &identity, &hosts, must_answer).await?;
         if let (Some(host), true, Some(found)) = (host, must_answer, &mut first_start) {
@@ -81,76 +79,72 @@ async fn check_and_listen(
         (None, Some(_)) => None,
         (None, None) => Some(remembered(&identity.advertise)?),
     };
-    // Before this one listens: it would find itself.
-    refuse_twin(dir, &identity).await?;
+    // Check before binding, or the node would find itself.
+    reject_running_copy(dir, &identity).await?;
     let listening = listen::bind(&listen, advertise.as_ref())?;
     home::remember(&**disk, dir)?;
     if listening.advertise != identity.advertise || listening.listen != identity.listen {
         engine
             .set_addresses(&listening.listen, &listening.advertise)
-            .map_err(|error| Failure::new("cannot note the new addresses", error, "check the disk"))?;
+            .map_err(|error| Failure::new("cannot record the new addresses", error, "check the disk"))?;
     }
     Ok((listening, first_start))
 }
 
-/// Refuses to start a node that runs where it was: then this directory is a copy of its directory. `home` does not see that of a
-/// machine that was copied as a whole.
-async fn refuse_twin(dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
+/// Fails if this node already runs at its previous address, which means that this directory is a copy. This catches a
+/// clone of a whole machine, which `home` cannot detect.
+async fn reject_running_copy(dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
     let old = &identity.advertise;
-    let Ok(answer) = peer::status(old, false, TWIN_LIMIT).await else { return Ok(()) };
+    let Ok(answer) = peer::status(old, false, PROBE_TIMEOUT).await else { return Ok(()) };
     if answer.node.is_none_or(|node| node.raft_id != identity.raft_id.0) {
         return Ok(());
     }
     Err(Failure::new(
-        format!("{} is a copy of the directory of a node that runs", dir.display()),
+        format!("{} is a copy of the directory of a running node", dir.display()),
         format!("{} runs at {old}, under the same raft id {:016x}", identity.name, identity.raft_id.0),
-        format!(
-            "to go on with {} here, stop that process first; another node needs a directory, a --name and a --join of its own",
-            identity.name
-        ),
+        "to move the node here, stop that process first; a new node needs its own --dir and --name, and --join",
     ))
 }
 
-/// Refuses a directory of one cluster that is to join another; who of `hosts` is in this one. A node that is a member already
-/// may start without the others, so their silence is no error; and an old address that another cluster has by now is none
-/// where another one answers for this.
+/// Fails if `hosts` belong to a different cluster than this directory. Returns a host in this node's cluster, if one
+/// responds.
+///
+/// An existing member may start without its peers, so silence is an error only with `must_answer`. An address that
+/// another cluster has taken over is ignored if some other host responds for this cluster.
 async fn check_cluster(
-    config: &NodeConfig,
+    config: &ServeConfig,
     identity: &NodeIdentity,
     hosts: &[String],
     must_answer: bool,
 ) -> Result<Option<String>, Failure> {
-    let patience = if must_answer { patience(config) } else { Duration::ZERO };
-    let asked = join::ask_for(hosts, patience, Some(identity.cluster_id)).await;
+    let timeout = if must_answer { join_timeout(config) } else { Duration::ZERO };
+    let asked = join::ask_for(hosts, timeout, Some(identity.cluster_id)).await;
     let joined = match asked {
         Ok(joined) => joined,
         Err(failure) if must_answer => return Err(failure),
         Err(failure) => {
-            info!(hosts = hosts.join(", "), %failure, "no node after --join answers yet; starting without them");
+            info!(hosts = hosts.join(", "), %failure, "no --join address answers yet; starting without them");
             return Ok(None);
         }
     };
-    if joined.cluster_id == identity.cluster_id.0 {
+    let other_cluster = ClusterId(joined.cluster.cluster_id);
+    if other_cluster == identity.cluster_id {
         return Ok(Some(joined.host));
     }
     let dir = &config.dir;
     if !must_answer && !joined.silent.is_empty() {
-        // One of those may be of this cluster, and not run yet. No message to the other cluster is taken there.
+        // A silent host may belong to this cluster and not be running yet. The other cluster rejects this node's
+        // messages.
         warn!(
             host = joined.host,
             silent = joined.silent.join(", "),
-            "a node after --join belongs to another cluster now, and others do not answer yet; starting without them"
+            "a --join address belongs to another cluster now, and others do not answer yet; starting without them"
         );
         return Ok(None);
     }
     Err(Failure::new(
         format!("{} is a directory of another cluster", dir.display()),
-        format!(
-            "it belongs to cluster {}, and {} to cluster {}",
-            identity.cluster_id,
-            joined.host,
-            ClusterId(joined.cluster_id)
-        ),
-        "give --dir a new directory to join that cluster, or leave --join out to start this node in its own",
+        format!("it belongs to cluster {}, and {} to cluster {other_cluster}", identity.cluster_id, joined.host),
+        "give --dir a new directory to join that cluster, or omit --join to start this node in its own cluster",
     ))
 }

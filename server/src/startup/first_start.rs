@@ -1,8 +1,8 @@
-//! What a directory still has to do before its node is a member: the file `DIR/first-start`.
+//! The file `DIR/first-start`, which marks a node that is not yet a cluster member.
 //!
-//! It is written before the database is made, and removed once the node is a member of a cluster. So a first start
-//! that was cut off at any point goes on with `calamus serve --dir DIR` alone. Cut off between the two, the node is a
-//! member and does not know it yet: so both ways of becoming one, to bootstrap and to be added, may be gone twice.
+//! The file is written before the database is created, and removed once the node is a member. So `calamus serve --dir
+//! DIR` alone resumes an interrupted first start. A crash can leave the file in place although the node is already a
+//! member, so both bootstrapping and joining are idempotent.
 
 use std::path::Path;
 
@@ -21,47 +21,49 @@ pub const FILE: &str = "first-start";
 pub struct FirstStart {
     /// The node's name.
     pub name: String,
-    /// Where it listens: HOST:PORT, the port not 0.
+    /// The listen address, HOST:PORT. The port is never 0.
     pub listen: String,
-    /// Where others reach it: HOST:PORT.
+    /// The advertised address, HOST:PORT.
     pub advertise: String,
-    /// Which cluster.
+    /// Whether the node bootstraps or joins a cluster.
     pub how: How,
-    /// What it is to be in the cluster that it joins.
+    /// The intended role in the cluster that the node joins.
     #[serde(default)]
     pub join_as: Option<JoinAs>,
-    /// It was a member before, and its directory was damaged: it joins again, and never makes a new cluster.
-    #[serde(default)]
-    pub again: bool,
 }
 
-/// Which cluster a new node is to be in.
+/// The full content of the file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FirstStartFile {
+    #[serde(flatten)]
+    pub flags: FirstStart,
+    /// The node is a former member whose directory was damaged. It rejoins, and must never bootstrap a new cluster.
+    #[serde(default, rename = "again")]
+    pub is_refill: bool,
+}
+
+/// How a new node becomes a cluster member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum How {
-    /// A new one, of itself alone.
+    /// It creates a new cluster with itself as the only member.
     Bootstrap,
-    /// The cluster of the node at this address.
+    /// It joins the cluster of the node at this address.
     Join(String),
 }
 
 impl FirstStart {
-    /// What `DIR/first-start` says, or `None` if it is not there.
+    /// Reads the file; `None` if it does not exist.
     pub fn read(disk: &dyn Disk, directory: &Path) -> Result<Option<FirstStart>, StorageError> {
-        let Some(bytes) = small_file::read(disk, directory, FILE)? else { return Ok(None) };
-        match serde_json::from_slice(&bytes) {
-            Ok(found) => Ok(Some(found)),
-            Err(error) => Err(StorageError::corrupted(directory.join(FILE), 0, error.to_string())),
-        }
+        small_file::read_json(disk, directory, FILE)
     }
 
-    /// Writes it, durably.
+    /// Writes the file durably.
     pub fn write(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
-        let bytes = serde_json::to_vec_pretty(self).expect("strings are always JSON");
-        small_file::write(disk, directory, FILE, &bytes)
+        small_file::write_json(disk, directory, FILE, self)
     }
 
-    /// Removes it: the node is a member.
+    /// Removes the file, once the node is a member.
     pub fn remove(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
         small_file::remove(disk, directory, FILE)
     }

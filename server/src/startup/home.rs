@@ -1,24 +1,24 @@
-//! Which directory this is to the file system: the file `DIR/home`, so that a copy does not run as its original.
+//! The file `DIR/home`, which stops a copy of a directory from running as the original.
 //!
-//! A directory holds a vote and a log that others rely on, under a raft id that is in no other. Two directories with one
-//! raft id could vote twice in a term; one that was put back from an older copy could deny what it acknowledged and vote
-//! for a leader that lacks it. Either loses committed writes, and nothing within the directory can tell: all of it was
-//! copied. So the directory remembers what a copy does not take along:
+//! A directory holds a vote and a log that peers rely on, under a unique raft id. Two directories with the same raft id
+//! could vote twice in one term. A directory restored from an older copy could forget acknowledged entries and vote for
+//! a leader that lacks them. Both lose committed writes, and the content cannot reveal a copy. So `home` records
+//! attributes that copying does not preserve:
 //!
-//! - the inode number and the time of birth of DIR itself. Both stay through renames, reboots and everything that is
-//!   written in DIR; a copy, an archive that is unpacked and a backup that is put back get others. (A number alone may be
-//!   given again.)
-//! - where the file system knows no time of birth, the device number in its place. It may change at a reboot on some
-//!   systems, and then the operator has to speak.
+//! - The inode number and birth time of DIR itself. Both survive renames, reboots and writes inside DIR. A copy, an
+//!   unpacked archive or a restored file backup gets new values. The inode number alone is not enough, because it can
+//!   be reused.
+//! - The device number, if the file system has no birth time. On some systems it changes at a reboot, and the operator
+//!   must then pass `--directory-was-moved`.
 //!
-//! | `home` | DIR | operator | decision |
-//! | --- | --- | --- | --- |
-//! | missing | - | - | start, and write it: the directory is of an earlier version |
-//! | says so | the same | - | start |
-//! | says so | another | silent | refuse |
-//! | says so | another | `--directory-was-moved` | start, and write it anew |
+//! | `home` | `--directory-was-moved` | decision |
+//! | --- | --- | --- |
+//! | missing | - | start and write the file: an earlier version created the directory |
+//! | matches DIR | - | start |
+//! | differs from DIR | no | refuse to start |
+//! | differs from DIR | yes | start and rewrite the file |
 //!
-//! What it cannot see is a whole file system that is put back: an image of a disk, a virtual machine.
+//! This check cannot detect the rollback of a whole file system, such as a disk image or a virtual machine.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -34,18 +34,18 @@ use crate::failure::Failure;
 /// The name of the file.
 pub const FILE: &str = "home";
 
-/// What the file system calls a directory.
+/// The identity of a directory in its file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     inode: u64,
-    /// In nanoseconds since 1970; `None` where the file system does not know it.
+    /// The birth time in nanoseconds since 1970, if the file system records it.
     born: Option<u64>,
     device: u64,
 }
 
 impl Home {
-    /// What the file system says of `directory` now. The one question that does not go through the door to the disk: it
-    /// is about no content, and no other disk could answer it.
+    /// Reads the current identity of `directory`. This bypasses [`Disk`], because it concerns no content and only the
+    /// real file system can answer it.
     pub fn of(directory: &Path) -> std::io::Result<Home> {
         let found = std::fs::metadata(directory)?;
         let born = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
@@ -61,31 +61,24 @@ impl Home {
         self.inode == other.inode && born
     }
 
-    /// What `DIR/home` says, or `None` if it is not there.
+    /// Reads the file; `None` if it does not exist.
     fn read(disk: &dyn Disk, directory: &Path) -> Result<Option<Home>, StorageError> {
-        let Some(bytes) = small_file::read(disk, directory, FILE)? else { return Ok(None) };
-        match serde_json::from_slice(&bytes) {
-            Ok(found) => Ok(Some(found)),
-            Err(error) => Err(StorageError::corrupted(directory.join(FILE), 0, error.to_string())),
-        }
+        small_file::read_json(disk, directory, FILE)
     }
 }
 
 fn cannot(directory: &Path, error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(
-        format!("cannot tell whether {} is a copy", directory.display()),
-        error,
-        "check the permissions and the disk; `--directory-was-moved` says that it is none",
-    )
+    let next = "check the permissions and the disk; `--directory-was-moved` confirms that it is not a copy";
+    Failure::new(format!("cannot tell whether {} is a copy", directory.display()), error, next)
 }
 
-/// What is wrong with `DIR/home`, if the disk has damaged it.
+/// Describes the damage if `DIR/home` is corrupted or unreadable.
 pub(super) fn damage(disk: &dyn Disk, directory: &Path) -> Option<String> {
     let error = Home::read(disk, directory).err()?;
     (error.damage().is_some() || error.is_unreadable()).then(|| error.to_string())
 }
 
-/// Refuses a directory that is not where it was, unless `moved`. Changes nothing.
+/// Rejects a directory whose identity has changed, unless `moved` is set. Writes nothing.
 pub fn check(disk: &dyn Disk, directory: &Path, moved: bool) -> Result<(), Failure> {
     if moved {
         return Ok(());
@@ -94,20 +87,20 @@ pub fn check(disk: &dyn Disk, directory: &Path, moved: bool) -> Result<(), Failu
     match Home::read(disk, directory).map_err(|error| cannot(directory, &error))? {
         Some(then) if !then.is_same(&now) => Err(Failure::new(
             format!("{} was copied or restored, or moved to another disk", directory.display()),
-            "it is not the directory in which its node ran: two of them could vote as one node, and an older one could \
-             deny what the node has acknowledged",
-            "start the node in a new directory with its --name and --join HOST:PORT of a living node, and it is filled \
-             from its peers; if this one was moved on purpose, and its original neither runs nor ever ran since, say \
-             --directory-was-moved, once",
+            "its node ran in a different directory: two copies could vote as one node, and an older copy could lack \
+             acknowledged writes",
+            "start the node in a new directory with its --name and --join HOST:PORT of a running node, and its peers \
+             seed it; if the directory was moved on purpose and the original has not run since, pass \
+             --directory-was-moved once",
         )),
         _ => Ok(()),
     }
 }
 
-/// Writes where the directory is, if it does not say so already.
+/// Records the current identity of the directory, if it has changed.
 pub fn remember(disk: &dyn Disk, directory: &Path) -> Result<(), Failure> {
     let now = Home::of(directory).map_err(|error| cannot(directory, &error))?;
-    // What cannot be read was passed over on the word of the operator.
+    // Overwrite an unreadable file: the start only gets here if the operator has overridden the check.
     if Home::read(disk, directory).ok().flatten().as_ref() == Some(&now) {
         return Ok(());
     }
@@ -121,7 +114,7 @@ mod tests {
     use calamus_engine::env::RealDisk;
 
     #[test]
-    fn a_rename_and_new_content_keep_a_directory_at_home_and_a_copy_is_away() {
+    fn a_renamed_or_modified_directory_is_accepted_and_a_copy_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         let [dir, renamed, copy] = ["a", "b", "c"].map(|name| temp.path().join(name));
         let disk = RealDisk::new();
@@ -142,10 +135,10 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_birth_counts_where_it_is_known_and_the_device_where_it_is_not() {
+    fn the_device_is_compared_only_without_a_birth_time() {
         let home = |inode, born, device| Home { inode, born, device };
-        assert!(home(1, Some(5), 7).is_same(&home(1, Some(5), 8)), "another number of the same disk");
-        assert!(!home(1, Some(5), 7).is_same(&home(1, Some(6), 7)), "a number that was given again");
+        assert!(home(1, Some(5), 7).is_same(&home(1, Some(5), 8)), "the same disk with a new device number");
+        assert!(!home(1, Some(5), 7).is_same(&home(1, Some(6), 7)), "a reused inode number");
         assert!(!home(1, Some(5), 7).is_same(&home(2, Some(5), 7)));
         assert!(home(1, None, 7).is_same(&home(1, Some(5), 7)));
         assert!(!home(1, None, 7).is_same(&home(1, None, 8)));

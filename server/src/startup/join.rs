@@ -1,8 +1,8 @@
-//! Joining a cluster: asking a node of it who they are, and then to be added.
+//! Joining a cluster: fetch its identity from a member, then ask to be added.
 //!
-//! A new directory never votes. It takes the cluster's ids, draws a raft id of its own, and is added as a learner; the
-//! leader promotes it. A node of the same name that does not answer any more is replaced by it; one that answers
-//! keeps its name, and the new one is refused.
+//! A new directory never starts as a voter. It adopts the cluster's ids, draws its own raft id and joins as a learner;
+//! the leader promotes it later. It replaces an unreachable member of the same name. If that member is reachable, the
+//! new node is rejected.
 
 use std::time::Duration;
 
@@ -18,83 +18,91 @@ use crate::failure::Failure;
 use crate::peer;
 
 const PAUSE: Duration = Duration::from_millis(250);
-/// How long a node may take to say which cluster it is in. It asks the others first.
-const ANSWER_LIMIT: Duration = Duration::from_secs(3);
-/// A change of the membership waits for a quorum; it is asked for again after this time.
+/// The timeout for a member's status. The member queries its own peers first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout before an add request is retried. A membership change waits for a quorum.
 const ADD_TIMEOUT: Duration = Duration::from_secs(30);
-/// So often a failure is told.
-const COMPLAIN_EVERY: u32 = 40;
+/// Failed attempts between warnings.
+const WARN_EVERY: u32 = 40;
 
-/// What the node that is joined says about the cluster.
+/// The identity and members of the cluster to join.
 #[derive(Clone, Debug)]
 pub struct Joined {
-    /// Who answered: HOST:PORT.
-    pub host: String,
-    /// 32 hex digits.
+    /// The id of the cluster.
     pub cluster_id: u128,
-    /// 32 hex digits.
+    /// The id of its database.
     pub database_id: u128,
-    /// Whether a quorum of its voters answers, and has a leader.
-    pub is_led: bool,
-    /// Every member.
+    /// The status of every member.
     pub members: Vec<NodeStatus>,
-    /// Who did not answer, of all that were asked.
+}
+
+/// One member's description of its cluster.
+pub(super) struct HostResponse {
+    /// The address that responded.
+    pub host: String,
+    pub cluster: Joined,
+    /// Whether the cluster has a leader and a reachable quorum.
+    pub is_led: bool,
+    /// The queried addresses that did not respond.
     pub silent: Vec<String>,
 }
 
-/// Asks the nodes at `hosts` which cluster they are in, for a node that is in none yet. Tries again as long as `patience` while
-/// none answers.
+/// Asks `hosts` for their cluster on behalf of a new node. Retries until one responds or `timeout` expires.
 ///
 /// # Errors
-/// When none answers, or they are not of one cluster: then it would be chance which one is joined.
-pub async fn ask_all(hosts: &[String], patience: Duration) -> Result<Joined, Failure> {
-    let (mut found, _) = answers(hosts, patience, |found| !found.is_empty()).await?;
-    if let Some(other) = found.iter().find(|other| other.cluster_id != found[0].cluster_id) {
-        let of = |it: &Joined| format!("{} belongs to cluster {}", it.host, ClusterId(it.cluster_id));
+/// If no host responds, or if the hosts belong to different clusters, which would make the choice random.
+pub(super) async fn ask_all(hosts: &[String], timeout: Duration) -> Result<HostResponse, Failure> {
+    let (mut found, _) = query_hosts(hosts, timeout, &|found| !found.is_empty()).await?;
+    if let Some(other) = found.iter().find(|other| other.cluster.cluster_id != found[0].cluster.cluster_id) {
+        let of = |it: &HostResponse| format!("{} belongs to cluster {}", it.host, ClusterId(it.cluster.cluster_id));
         return Err(Failure::new(
-            "the nodes after --join are not of one cluster",
+            "the --join addresses belong to different clusters",
             format!("{}, and {}", of(&found[0]), of(other)),
-            "name nodes of the cluster that is to be joined, and no others",
+            "list only nodes of the cluster to join",
         ));
     }
     Ok(found.swap_remove(0))
 }
 
-/// As [`ask_all`], of one node.
+/// Asks the node at `host` for its cluster. Retries until it responds or `timeout` expires.
 ///
 /// # Errors
-/// When it does not answer.
-pub async fn ask(host: &str, patience: Duration) -> Result<Joined, Failure> {
-    ask_all(&[host.to_owned()], patience).await
+/// If the node does not respond.
+pub async fn ask(host: &str, timeout: Duration) -> Result<Joined, Failure> {
+    Ok(ask_all(&[host.to_owned()], timeout).await?.cluster)
 }
 
-/// Asks the same for a node that is in the cluster `wanted`: who is in it counts before all others. Tries again as long as
-/// `patience` while none of that cluster answers, and one that may be of it does not.
+/// Like [`ask_all`], but prefers a response from the cluster `wanted`. Retries while no such response has arrived and a
+/// silent host may still send one.
 ///
 /// # Errors
-/// When none answers.
-pub async fn ask_for(hosts: &[String], patience: Duration, wanted: Option<ClusterId>) -> Result<Joined, Failure> {
-    let is_wanted = |found: &Joined| wanted.is_none_or(|id| id.0 == found.cluster_id);
-    let (mut found, silent) = answers(hosts, patience, |found| found.iter().any(is_wanted)).await?;
-    let best = found.iter().position(is_wanted).unwrap_or(0);
-    Ok(Joined { silent, ..found.swap_remove(best) })
-}
-
-/// Who answers, and who does not: at least one does. Asks again until what it has is `enough`, or nobody else will answer, or
-/// `patience` ends.
-async fn answers(
+/// If no host responds.
+pub(super) async fn ask_for(
     hosts: &[String],
-    patience: Duration,
-    enough: impl Fn(&[Joined]) -> bool,
-) -> Result<(Vec<Joined>, Vec<String>), Failure> {
-    let until = Instant::now() + patience;
+    timeout: Duration,
+    wanted: Option<ClusterId>,
+) -> Result<HostResponse, Failure> {
+    let is_wanted = |found: &HostResponse| wanted.is_none_or(|id| id.0 == found.cluster.cluster_id);
+    let (mut found, silent) = query_hosts(hosts, timeout, &|found| found.iter().any(is_wanted)).await?;
+    let best = found.iter().position(is_wanted).unwrap_or(0);
+    Ok(HostResponse { silent, ..found.swap_remove(best) })
+}
+
+/// Returns at least one response, and the silent hosts. Retries until the responses are `enough`, no more can arrive,
+/// or `timeout` expires.
+async fn query_hosts(
+    hosts: &[String],
+    timeout: Duration,
+    enough: &(dyn Fn(&[HostResponse]) -> bool + Sync),
+) -> Result<(Vec<HostResponse>, Vec<String>), Failure> {
+    let until = Instant::now() + timeout;
     loop {
-        let places = join_all(hosts.iter().map(|host| places_behind(host, ANSWER_LIMIT))).await.concat();
-        let asked = places.iter().map(|host| async move { (host, peer::status(host, true, ANSWER_LIMIT).await) });
+        let places = join_all(hosts.iter().map(|host| places_behind(host, RESPONSE_TIMEOUT))).await.concat();
+        let asked = places.iter().map(|host| async move { (host, peer::status(host, true, RESPONSE_TIMEOUT).await) });
         let (mut found, mut silent) = (Vec::new(), Vec::new());
         for (host, answer) in join_all(asked).await {
             match answer {
-                Ok(status) => found.push(joined(host, status)?),
+                Ok(status) => found.push(parse_response(host, status)?),
                 Err(error) => silent.push((host, error)),
             }
         }
@@ -118,7 +126,7 @@ async fn answers(
     }
 }
 
-fn joined(host: &str, status: StatusResponse) -> Result<Joined, Failure> {
+fn parse_response(host: &str, status: StatusResponse) -> Result<HostResponse, Failure> {
     let node = status.node.unwrap_or_default();
     let is_led = !node.leader.is_empty() && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0);
     let parse = |what: &str, text: &str| {
@@ -130,31 +138,30 @@ fn joined(host: &str, status: StatusResponse) -> Result<Joined, Failure> {
             )
         })
     };
-    Ok(Joined {
-        host: host.to_owned(),
+    let cluster = Joined {
         cluster_id: parse("cluster id", &node.cluster_id)?,
         database_id: parse("database id", &node.database_id)?,
-        is_led,
         members: if status.members.is_empty() { vec![node] } else { status.members },
-        silent: Vec::new(),
-    })
+    };
+    Ok(HostResponse { host: host.to_owned(), cluster, is_led, silent: Vec::new() })
 }
 
-/// Refuses a name that a living member has.
+/// Rejects a name that another reachable member uses.
 pub fn check_name(joined: &Joined, name: &str, raft_id: Option<u64>) -> Result<(), Failure> {
     match joined.members.iter().find(|member| member.name == name) {
         Some(other) if !other.unreachable && Some(other.raft_id) != raft_id => Err(Failure::new(
             format!("the name {name} is taken"),
-            format!("a node of this name runs at {} in the cluster that is to be joined", other.address),
+            format!("a node of this name runs at {} in the cluster to join", other.address),
             "choose another --name; to replace that node, stop it first",
         )),
         _ => Ok(()),
     }
 }
 
-/// Asks the node at `host` until this node is known to the cluster. The leader seeds and promotes it by itself then.
+/// Asks the node at `host` to add this node, and retries until it succeeds. The leader then seeds and promotes the
+/// node.
 ///
-/// Ends with an error only when the cluster refuses for good.
+/// Fails only if the cluster rejects the request permanently.
 pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failure> {
     let mut failures = 0;
     loop {
@@ -163,7 +170,7 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
                 info!(members = answer.members.len(), "this node is a member of the cluster");
                 return Ok(());
             }
-            Err(error) if refused_for_good(error.code()) => {
+            Err(error) if is_permanent(error.code()) => {
                 return Err(Failure::new(
                     format!("the cluster of {host} does not take this node"),
                     error.message(),
@@ -171,8 +178,8 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
                 ));
             }
             Err(error) => {
-                if failures % COMPLAIN_EVERY == 0 {
-                    warn!(host, why = error.message(), "not a member yet; trying on");
+                if failures % WARN_EVERY == 0 {
+                    warn!(host, why = error.message(), "not a member yet; retrying");
                 }
                 failures += 1;
                 tokio::time::sleep(PAUSE).await;
@@ -181,15 +188,9 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
     }
 }
 
-/// What the leader refuses by the request or by who is a member (FAILED_PRECONDITION) it refuses again; that another change
-/// is under way is not among that, see `status`.
-fn refused_for_good(code: Code) -> bool {
-    matches!(
-        code,
-        Code::InvalidArgument
-            | Code::AlreadyExists
-            | Code::FailedPrecondition
-            | Code::PermissionDenied
-            | Code::Unimplemented
-    )
+/// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is retried; see
+/// `services::status`.
+fn is_permanent(code: Code) -> bool {
+    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unimplemented};
+    matches!(code, InvalidArgument | AlreadyExists | FailedPrecondition | PermissionDenied | Unimplemented)
 }

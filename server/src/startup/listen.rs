@@ -1,4 +1,4 @@
-//! The listening socket, taken before anything is written.
+//! The listening socket. A start binds it before writing anything.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs};
@@ -9,48 +9,43 @@ use super::join::Joined;
 use crate::config::Endpoint;
 use crate::failure::Failure;
 
-/// A socket that listens, and its addresses as they are kept in `node.meta`.
+/// A listening socket, and its addresses as stored in `node.meta`.
 #[derive(Debug)]
 pub struct Listening {
-    /// Bound and listening; connections wait until the server takes them.
+    /// Connections wait in the backlog until the server accepts them.
     pub socket: TcpListener,
-    /// HOST:PORT as asked, with the port that was taken where 0 was asked.
+    /// The requested HOST:PORT, with port 0 replaced by the bound port.
     pub listen: String,
-    /// Where others reach it.
+    /// The address at which peers and clients reach the node.
     pub advertise: String,
 }
 
-/// Binds `listen`. Without `advertise`, others are told the same address.
+/// Binds `listen`. The advertised address defaults to the listen address.
 pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening, Failure> {
     let cannot =
-        |why: &dyn std::fmt::Display, next: String| Failure::new(format!("cannot listen on {listen}"), why, next);
-    if advertise.is_none() && is_everywhere(listen.as_str()) {
-        return Err(cannot(
-            &format!("nobody can reach a node under {}", listen.host()),
-            format!("say where the others reach it: --advertise HOST:{}", listen.port()),
-        ));
+        |why: &dyn std::fmt::Display, next: &str| Failure::new(format!("cannot listen on {listen}"), why, next);
+    let (host, port) = (listen.host(), listen.port());
+    if advertise.is_none() && is_wildcard(listen.as_str()) {
+        let next = format!("pass the address at which they reach this node: --advertise HOST:{port}");
+        return Err(cannot(&format!("other machines cannot connect to {host}"), &next));
     }
-    let addresses: Vec<_> = listen
-        .as_str()
-        .to_socket_addrs()
-        .map_err(|error| cannot(&error, format!("check the host name `{}`", listen.host())))?
-        .collect();
-    let socket = TcpListener::bind(&addresses[..]).map_err(|error| match error.kind() {
+    let addresses = listen.as_str().to_socket_addrs();
+    let addresses = addresses.map_err(|error| cannot(&error, &format!("check the host name `{host}`")))?;
+    let socket = TcpListener::bind(addresses.as_slice()).map_err(|error| match error.kind() {
         ErrorKind::AddrInUse => cannot(
-            &format!("another process has port {}", listen.port()),
-            "stop that process, or choose another port with --listen (0 takes a free one)".to_owned(),
+            &format!("another process has port {port}"),
+            "stop that process, or choose another port with --listen (0 picks a free port)",
         ),
-        ErrorKind::AddrNotAvailable => cannot(
-            &error,
-            "choose an address of this machine with --listen, and --advertise for what others see".to_owned(),
-        ),
-        ErrorKind::PermissionDenied => cannot(&error, "choose a port of 1024 or above with --listen".to_owned()),
-        _ => cannot(&error, "choose another address with --listen".to_owned()),
+        ErrorKind::AddrNotAvailable => {
+            cannot(&error, "pass an address of this machine with --listen, and the public address with --advertise")
+        }
+        ErrorKind::PermissionDenied => cannot(&error, "choose a port of 1024 or above with --listen"),
+        _ => cannot(&error, "choose another address with --listen"),
     })?;
-    let port = socket.local_addr().map_err(|error| cannot(&error, String::new()))?.port();
+    let port = socket.local_addr().map_err(|error| cannot(&error, ""))?.port();
     let listen = format!("{}:{port}", listen.host());
     let advertise = match advertise {
-        // Port 0 of an advertised address is the port that was taken.
+        // In an advertised address, port 0 means the bound port.
         Some(other) if other.port() == 0 => format!("{}:{port}", other.host()),
         Some(other) => other.to_string(),
         None => listen.clone(),
@@ -58,46 +53,41 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
     Ok(Listening { socket, listen, advertise })
 }
 
-/// The host of HOST:PORT as a number, if it is one.
-fn number(address: &str) -> Option<IpAddr> {
+/// The host of HOST:PORT, if it is an IP address.
+fn ip(address: &str) -> Option<IpAddr> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
-/// Whether an address means all of this machine's: good to listen on, and no place that others could go to.
-fn is_everywhere(address: &str) -> bool {
-    number(address).is_some_and(|number| number.is_unspecified())
+/// Whether the host is a wildcard such as 0.0.0.0. A node can listen on it, but peers cannot connect to it.
+fn is_wildcard(address: &str) -> bool {
+    ip(address).is_some_and(|ip| ip.is_unspecified())
 }
 
-/// Whether only this machine reaches an address.
+/// Whether the host is a loopback address.
 fn is_local(address: &str) -> bool {
     let name = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    name.eq_ignore_ascii_case("localhost") || number(address).is_some_and(|number| number.is_loopback())
+    name.eq_ignore_ascii_case("localhost") || ip(address).is_some_and(|ip| ip.is_loopback())
 }
 
-/// Looks whether the nodes of the cluster that is joined can reach this one and each other.
+/// Warns about advertised addresses that other members probably cannot reach.
 ///
 /// # Errors
-/// When this node advertises an address that is no place.
-pub fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), Failure> {
+/// If this node advertises a wildcard address.
+pub(super) fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), Failure> {
     let own = &listening.advertise;
-    if is_everywhere(own) {
+    if is_wildcard(own) {
         return Err(Failure::new(
             format!("the other nodes cannot reach this one at {own}"),
-            "that means every address of the machine where it is used: each of them would reach itself",
-            "say --advertise HOST:PORT with the name or number that this machine has in the network",
+            "this is a wildcard address: each node would connect to its own machine",
+            "pass --advertise HOST:PORT with the host name or IP address of this machine",
         ));
     }
-    if let Some(member) = joined.members.iter().find(|member| is_everywhere(&member.address)) {
-        warn!(
-            "{} says that it is at {}, where only its own machine reaches it; start it with --advertise HOST:PORT",
-            member.name, member.address
-        );
+    if let Some(member) = joined.members.iter().find(|member| is_wildcard(&member.address)) {
+        let (name, address) = (&member.name, &member.address);
+        warn!("{name} advertises {address}, which only its own machine can reach; start it with --advertise HOST:PORT");
     } else if is_local(own) && !joined.members.iter().any(|member| is_local(&member.address)) {
-        warn!(
-            "this node says that it is at {own}, where only this machine reaches it; if the other nodes are on other machines, \
-             start it with --advertise HOST:PORT"
-        );
+        warn!("this node advertises {own}, which only this machine can reach; remote peers need --advertise HOST:PORT");
     }
     Ok(())
 }
@@ -107,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_zero_becomes_the_port_that_was_taken_and_a_taken_port_is_named() {
+    fn port_zero_becomes_the_bound_port_and_a_port_in_use_is_reported() {
         let first = bind(&"127.0.0.1:0".parse().unwrap(), Some(&"localhost:0".parse().unwrap())).unwrap();
         assert!(!first.listen.ends_with(":0"), "{}", first.listen);
         assert_eq!(first.advertise.rsplit_once(':').unwrap().1, first.listen.rsplit_once(':').unwrap().1);
@@ -116,20 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_can_reach_is_refused() {
+    fn advertising_a_wildcard_address_is_rejected() {
         let address = |text: &str| text.parse::<Endpoint>().unwrap();
         for listen in ["0.0.0.0:0", "[::]:0", "[0:0::0]:0"] {
             let error = bind(&address(listen), None).unwrap_err().to_string();
             assert!(error.contains("--advertise HOST"), "{error}");
         }
-        let joined = Joined {
-            host: String::new(),
-            cluster_id: 1,
-            database_id: 1,
-            is_led: true,
-            members: Vec::new(),
-            silent: Vec::new(),
-        };
+        let joined = Joined { cluster_id: 1, database_id: 1, members: Vec::new() };
         let check = |advertise: &str| {
             let listening = bind(&address("127.0.0.1:0"), Some(&address(advertise))).unwrap();
             check_reach(&listening, &joined)
@@ -140,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_this_machine_only_is_known() {
+    fn loopback_addresses_are_recognized() {
         for local in ["127.0.0.1:1", "127.9.0.1:1", "localhost:1", "LOCALHOST:1", "[::1]:1"] {
             assert!(is_local(local), "{local}");
         }

@@ -1,4 +1,4 @@
-//! The engine's reasons for not opening a directory, for an operator.
+//! Classifies the engine's open errors and explains them to an operator.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,12 +9,12 @@ use calamus_engine::{ApplyError, OpenError};
 use crate::failure::Failure;
 use crate::serve::PID_FILE;
 
-/// What to do about a directory that cannot be trusted any more.
+/// The advice for a directory that can no longer be trusted.
 const REFILL: &str = "if the node is part of a cluster: keep a copy of the directory, remove it, and start the node \
-with its old --name and --join; it is filled from its peers. `calamus check DIR` says what is damaged";
+                      with its old --name and --join; its peers then seed it. `calamus check DIR` says what is damaged";
 
-/// Whether no other try opens the directory, and only other nodes have what was in it. What another version of this program
-/// wrote is sound, and that one opens it.
+/// Whether the error is permanent damage, so that only peers can restore the data. An unknown format version is not
+/// damage: the version that wrote the files can open them.
 pub fn is_damage(error: &OpenError) -> bool {
     let is_bad = match error {
         OpenError::Storage(error) | OpenError::Replay(ApplyError::Storage(error)) => {
@@ -31,28 +31,23 @@ pub fn is_damage(error: &OpenError) -> bool {
     is_bad && !error.to_string().contains("format version")
 }
 
-/// What happened, why, and what to do next.
+/// Converts the error into a failure with advice.
 pub fn explain(dir: &Path, error: &OpenError) -> Failure {
     let what = format!("cannot open the directory {}", dir.display());
-    match error {
-        OpenError::Locked(_) => Failure::new(
-            what,
-            "another process has it open: a directory is for one process at a time",
-            format!("stop that process (its id is in {}), or give another --dir", dir.join(PID_FILE).display()),
-        ),
-        OpenError::Missing(_) | OpenError::Exists(_) | OpenError::Options(_) => {
-            Failure::new(what, error, "check the path given to --dir")
+    let next = match error {
+        OpenError::Locked(_) => {
+            let pid_file = dir.join(PID_FILE);
+            let next = format!("stop that process (its id is in {}), or give another --dir", pid_file.display());
+            return Failure::new(what, "another process has it open: only one process can use a directory", next);
         }
-        OpenError::Storage(inner) if inner.is_no_space() => Failure::new(
-            what,
-            error,
-            "make room on that file system, or raise the quota or `ulimit -f`, and start again",
-        ),
-        OpenError::Storage(StorageError::Io { .. }) => {
-            Failure::new(what, error, "check the permissions and the disk, and start again")
+        OpenError::Missing(_) | OpenError::Exists(_) | OpenError::Options(_) => "check the path given to --dir",
+        OpenError::Storage(inner) if inner.is_no_space() => {
+            "free space on that file system, or raise the quota or `ulimit -f`, and start again"
         }
-        _ => Failure::new(what, error, REFILL),
-    }
+        OpenError::Storage(StorageError::Io { .. }) => "check the permissions and the disk, and start again",
+        _ => REFILL,
+    };
+    Failure::new(what, error, next)
 }
 
 #[cfg(test)]
@@ -60,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_error_is_damage_and_so_is_what_replay_finds() {
+    fn read_errors_and_corruption_are_damage_also_during_replay() {
         let unreadable = StorageError::io("g1/data", 0, "read", &rustix::io::Errno::IO.into());
         for error in [unreadable, StorageError::corrupted("g1/data", 0, "no leaf")] {
             assert!(is_damage(&error.clone().into()));
@@ -69,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_version_wrote_or_a_disk_refuses_is_no_damage() {
+    fn an_unknown_version_or_a_denied_permission_is_not_damage() {
         let meta = |what: &str| OpenError::Meta { file: "node.meta".into(), what: what.to_owned() };
         assert!(is_damage(&meta("both slots are torn")));
         assert!(!is_damage(&meta("a format version that this program does not know; use the program that wrote it")));

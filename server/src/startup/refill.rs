@@ -1,36 +1,38 @@
-//! A member whose directory is damaged beyond opening is filled again by the others.
+//! Refill: a member whose directory is too damaged to open is seeded again by its peers.
 //!
-//! It comes back as a node whose directory was lost: under its name, with an empty log and a raft id of its own. That is done
-//! by hand elsewhere; here the node does it by itself, if nothing can be lost by it. The damaged files are set aside, never
-//! removed: into `DIR/damaged-N`. Once the node has everything again, its log says that they are not needed any more.
+//! The node rejoins like a node that lost its directory: with its old name, an empty log and a new raft id. It does so
+//! automatically, but only if no data can be lost. The damaged files move to `DIR/damaged-N` and are never deleted.
+//! Once the node has caught up, it logs that they can be removed.
 //!
-//! | others | what happens |
+//! | state of the peers | action |
 //! | --- | --- |
-//! | there are none, or none answers | nothing is changed; it says what to do |
-//! | a quorum of the voters does not answer, or has no leader | the same |
-//! | they do not know this node as a member that does not answer | the same |
-//! | a quorum and a leader, without this node | the files are set aside, and it joins |
+//! | none is known, or none responds | change nothing, and tell the operator what to do |
+//! | no quorum responds, or there is no leader | the same |
+//! | they do not list this node as an unreachable member | the same |
+//! | they have a quorum and a leader without this node | set the files aside and rejoin |
 //!
-//! Why nothing that was acknowledged is lost:
-//! - What a quorum has acknowledged, every other quorum has, too. One answers without this node: so it has all, whatever was
-//!   in the damaged files. Its leader was elected by a quorum that has it.
-//! - That quorum has also *applied* it. A frame from a damaged leader stops every follower, and each takes itself for the damaged
-//!   one. They answer between two starts, but none gets past that frame: so none gives up its sound files.
-//! - The votes of this node are not known any more. They were given under a raft id that is never used again: the new one has
-//!   promised nothing. It votes only once it has everything, and the change that lets it vote takes the old id out; that
-//!   change needs a quorum of the voters of before, among whom the old id does not answer.
-//! - If more nodes are damaged, at once or before this one votes again, the rest is no quorum: the next one finds that, and
-//!   changes nothing. Then what is left are its files, those that were set aside here, and the choice of a person.
-//! - The leader may have committed with this node alone, and be lost for good before any other has the entry. Then two of
-//!   three have lost it, and it is in the files that were set aside, as far as it can be read: so they are kept.
+//! Why no acknowledged write is lost:
+//! - Any two quorums intersect. A quorum responds without this node, so it holds every acknowledged write, whatever the
+//!   damaged files contained. Its leader was elected by a quorum that holds them too.
+//! - That quorum must also have *applied* the writes. A bad frame from a damaged leader stops every follower, and each
+//!   follower assumes that its own files are damaged. The followers respond between restarts, but none applies that
+//!   frame, so none gives up its intact files.
+//! - The node's past votes are lost, but they belong to a raft id that is never reused. The new id has promised nothing
+//!   and votes only after it has caught up. The membership change that promotes it also removes the old id. That change
+//!   needs a quorum of the previous voters, in which the old id takes no part.
+//! - If so many nodes are damaged before this node votes again that the rest is not a quorum, the next damaged node
+//!   detects that and changes nothing. An operator then decides, using that node's files and the files set aside here.
+//! - The leader may commit an entry with only this node, and then be lost permanently before a third node receives it.
+//!   The entry then survives only in the files that were set aside, if they are readable. That is why they are kept.
 //!
-//! The same is done for a directory that opens, but whose consensus has stopped on damage that no other node could repair. The
-//! argument holds, since it assumes nothing of the files. Where the others cannot fill it, such a node starts on its files as they
-//! are: they may need its vote. If it is killed before it has asked, it meets the damage again.
+//! A refill is also attempted if the directory opens, but the consensus stopped on damage that no peer could repair.
+//! The argument still holds, because it assumes nothing about the files. If the peers cannot seed such a node, it
+//! starts on its existing files, since they may need its vote. If it is killed before it asks, it hits the damage
+//! again.
 //!
-//! A crash at any point: `DIR/setting-aside` is written before the first file is moved, and says where to and what comes
-//! next. While it is there, a start goes on with moving. It is removed once `first-start` is there, which a start goes on with
-//! as after any other first start that was cut off.
+//! Crash safety: the marker `DIR/setting-aside` is written before the first file moves. It records the destination and
+//! the content of `first-start`. Any start that finds the marker finishes the move. The marker is removed after
+//! `first-start` is written, and from then on the node resumes like any interrupted first start.
 
 use std::path::Path;
 use std::time::Duration;
@@ -43,130 +45,125 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::cluster_file::Known;
-use super::first_start::{FirstStart, How};
-use super::join::{self, Joined};
+use super::cluster_file::{self, ClusterFile};
+use super::directory::is_generation;
+use super::first_start::{self, FirstStart, FirstStartFile, How};
+use super::join::{self, HostResponse, Joined};
 use super::small_file;
-use super::{open_error, patience};
-use crate::config::NodeConfig;
+use super::{join_timeout, open_error};
+use crate::config::ServeConfig;
 use crate::failure::Failure;
 
-/// The mark of a directory whose files are being set aside.
+/// The marker file that exists while files are being set aside.
 const MARK: &str = "setting-aside";
-/// What the folders with damaged files are called, with a number.
+/// The prefix of the numbered folders that hold damaged files.
 const ASIDE: &str = "damaged-";
-/// What a node needs beside its pages to be filled, in bytes: segments of its journal.
+/// The space for journal segments that seeding needs in addition to the pages.
 const JOURNAL_BYTES: u64 = 256 << 20;
 const PAGE_BYTES: u64 = 8192;
-/// How long a node that could open its directory waits for the others to elect a leader without it, in seconds.
+/// How long a node whose directory still opens waits for its peers to elect a leader without it, in seconds.
 const ELECTION_WAIT_S: u8 = 5;
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// What a person can do about a damaged directory that is the only one there is.
+/// The advice if no peer can seed the node.
 const ALONE: &str = "if this node is alone: restore a backup (`calamus restore`), or save what can still be read \
 (`calamus salvage DIR TO`). If it belongs to a cluster: start the other nodes, then start this one again, with --join \
-HOST:PORT of one of them; it is then filled by them. `calamus check DIR` says what is damaged";
+HOST:PORT of one of them; they then seed it. `calamus check DIR` says what is damaged";
 
-/// What a person can do where not even the name of the node can be read.
+/// The advice if even the node's name is unreadable.
 const UNKNOWN: &str = "if this node is alone: restore a backup (`calamus restore`), or save what can still be read \
 (`calamus salvage DIR TO`). If it belongs to a cluster: move the directory away, and start the node with its old --name, --listen \
-and --join HOST:PORT of another node; it is then filled by them";
+and --join HOST:PORT of another node; they then seed it";
 
-/// What is being done to a damaged directory.
+/// The content of the marker file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Mark {
-    /// The folder in it that the files go to.
+struct RefillMarker {
+    /// The subfolder that receives the damaged files.
     to: String,
-    /// How the node starts then.
-    first_start: FirstStart,
+    /// The `first-start` file to write after the move.
+    first_start: FirstStartFile,
 }
 
-/// Sets the files of a damaged directory aside if the others can fill it again; how the node is to start then. Changes nothing
-/// if it fails before that.
-pub async fn begin(config: &NodeConfig, disk: &dyn Disk, why: &str) -> Result<FirstStart, Failure> {
+/// Sets the damaged files aside if the peers can seed this node, and returns the new `first-start` file. Changes
+/// nothing if a check fails.
+pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<FirstStartFile, Failure> {
     let dir = &config.dir;
     let what = || format!("the directory {} is damaged beyond repair", dir.display());
     let refuse = |more: String, next: &str| Failure::new(what(), format!("{why}; {more}; nothing was changed"), next);
-    let Some(known) = Known::read(disk, dir) else {
-        return Err(refuse("it cannot be read any more which node it was".to_owned(), UNKNOWN));
+    let Some(known) = ClusterFile::read(disk, dir) else {
+        return Err(refuse("the node's identity is unreadable".to_owned(), UNKNOWN));
     };
     super::check_name(config, &known.name)?;
     let hosts = others(config, &known);
     if hosts.is_empty() {
-        return Err(refuse("it knows of no other node that could fill it again".to_owned(), ALONE));
+        return Err(refuse("it knows of no other node that could refill it".to_owned(), ALONE));
     }
     let _lock = lock(disk, dir)?;
-    warn!(dir = %dir.display(), why, "the directory is damaged beyond repair; asking the other nodes whether they can fill it again");
-    let others = led(&known, &hosts, patience(config)).await.map_err(|more| refuse(more, ALONE))?;
-    check_member(&known, &others).map_err(|more| {
+    warn!(dir = %dir.display(), why, "the directory is damaged beyond repair; asking the other nodes for a refill");
+    let others = wait_for_quorum(&known, &hosts, join_timeout(config)).await.map_err(|more| refuse(more, ALONE))?;
+    check_member(&known, &others.cluster).map_err(|more| {
         let next = "if it was removed from the cluster, remove the directory; to join again, start the node with a new \
                     directory, its --name and --join";
         refuse(more, next)
     })?;
-    let pages = others.members.iter().map(|member| member.page_count).max().unwrap_or(0);
-    // With less than the marks the cluster would refuse writes on its account.
+    let pages = others.cluster.members.iter().map(|member| member.page_count).max().unwrap_or(0);
+    // Include the reserve and the high mark: with less space, this node would make the cluster reject writes.
     let marks = u64::from(config.reserve_mib) + u64::from(config.space_high_mib);
     let needed = pages * PAGE_BYTES + JOURNAL_BYTES + (marks << 20);
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
     if free < needed {
-        let more = format!(
-            "to be filled again beside the damaged files it needs {} MiB, and {} are free",
-            needed >> 20,
-            free >> 20
-        );
-        let next = "the other nodes have all that was committed: make room (folders `damaged-N` of an earlier time are not needed \
-                    any more), or move the directory away, and start the node with its --name and --join";
+        let more =
+            format!("a refill needs {} MiB besides the damaged files, and {} are free", needed >> 20, free >> 20);
+        let next = "the other nodes have all committed data: free some space (older `damaged-N` folders can be removed), \
+                    or move the directory away and start the node with its --name and --join";
         return Err(refuse(more, next));
     }
-    // So that a start which goes on with this never joins another cluster.
-    known.write(disk, dir).map_err(|error| cannot_set_aside(dir, &error))?;
-    let first_start = FirstStart {
+    let cannot = |error: StorageError| cannot_set_aside(dir, &error);
+    // Record the cluster id, so that a resumed refill never joins another cluster.
+    small_file::write_json(disk, dir, cluster_file::FILE, &known).map_err(cannot)?;
+    let flags = FirstStart {
         name: known.name,
         listen: config.listen.as_ref().map_or(known.listen, ToString::to_string),
-        advertise: match (&config.advertise, &config.listen) {
-            (Some(given), _) => given.to_string(),
-            (None, Some(listen)) => listen.to_string(),
-            (None, None) => known.advertise,
-        },
+        advertise: config.advertise.as_ref().or(config.listen.as_ref()).map_or(known.advertise, ToString::to_string),
         how: How::Join(others.host),
         join_as: None,
-        again: true,
     };
-    let cannot = |error: StorageError| cannot_set_aside(dir, &error);
-    let mark = Mark { to: free_name(disk, dir).map_err(cannot)?, first_start };
-    let bytes = serde_json::to_vec_pretty(&mark).expect("strings are always JSON");
-    small_file::write(disk, dir, MARK, &bytes).map_err(cannot)?;
+    let first_start = FirstStartFile { flags, is_refill: true };
+    let mark = RefillMarker { to: free_name(disk, dir).map_err(cannot)?, first_start };
+    small_file::write_json(disk, dir, MARK, &mark).map_err(cannot)?;
     move_all(disk, dir, mark)
 }
 
-/// As [`begin`], for a directory that can still be opened. The start goes on from whatever this leaves, as after a crash.
-pub async fn try_to_begin(config: &NodeConfig, disk: &dyn Disk, why: &str) {
-    let config = NodeConfig { join_wait_s: ELECTION_WAIT_S.into(), ..config.clone() };
+/// Like [`begin`], for a directory that still opens. The start continues from whatever state this leaves, as after a
+/// crash.
+pub async fn try_to_begin(config: &ServeConfig, disk: &dyn Disk, why: &str) {
+    let mut config = config.clone();
+    config.node.join_wait_s = ELECTION_WAIT_S.into();
     if let Err(failure) = begin(&config, disk, why).await {
-        warn!(%failure, "this node cannot be filled again now; it starts on the files that it has");
+        warn!(%failure, "this node cannot be refilled now; it starts on its existing files");
     }
 }
 
-/// Asks for the cluster that a node was in, whose files were set aside; `host` was there then.
-pub async fn ask(config: &NodeConfig, disk: &dyn Disk, host: &str) -> Result<Joined, Failure> {
-    // The file `cluster` stays where it is until the node is a member again.
-    let known = Known::read(disk, &config.dir);
+/// Finds the node's own cluster after its files were set aside. `host` is the member that responded at that time.
+pub(super) async fn ask(config: &ServeConfig, disk: &dyn Disk, host: &str) -> Result<HostResponse, Failure> {
+    // The file `cluster` is not set aside, and stays unchanged until the node is a member again.
+    let known = ClusterFile::read(disk, &config.dir);
     let mut hosts = known.as_ref().map_or_else(|| super::hosts(config, None), |known| others(config, known));
     hosts.insert(0, host.to_owned());
-    let cluster = known.as_ref().and_then(Known::cluster);
-    let joined = join::ask_for(&hosts, patience(config), cluster).await?;
-    if cluster.is_none_or(|cluster| cluster.0 == joined.cluster_id) {
+    let cluster = known.as_ref().and_then(ClusterFile::cluster);
+    let joined = join::ask_for(&hosts, join_timeout(config), cluster).await?;
+    if cluster.is_none_or(|cluster| cluster.0 == joined.cluster.cluster_id) {
         return Ok(joined);
     }
     Err(Failure::new(
-        format!("cannot fill the directory {} again", config.dir.display()),
+        format!("cannot refill the directory {}", config.dir.display()),
         format!("{} belongs to another cluster now, and no node of its own answers", joined.host),
-        "start the other nodes of its cluster, and say where one of them is with --join HOST:PORT",
+        "start the other nodes of its cluster, and pass the address of one with --join HOST:PORT",
     ))
 }
 
-/// Where other nodes of its cluster may be.
-fn others(config: &NodeConfig, known: &Known) -> Vec<String> {
+/// All known peer addresses, from `--join` and from the file `cluster`.
+fn others(config: &ServeConfig, known: &ClusterFile) -> Vec<String> {
     let mut hosts = super::hosts(config, None);
     hosts.extend(known.others.iter().cloned());
     hosts.retain(|host| *host != known.advertise);
@@ -175,61 +172,53 @@ fn others(config: &NodeConfig, known: &Known) -> Vec<String> {
     hosts
 }
 
-/// Goes on with setting files aside, if a start before this one was cut off in it.
-pub fn go_on(disk: &dyn Disk, dir: &Path) -> Result<(), Failure> {
+/// Finishes setting files aside if an earlier start was interrupted while doing so.
+pub fn resume(disk: &dyn Disk, dir: &Path) -> Result<(), Failure> {
     let cannot = |error: StorageError| cannot_set_aside(dir, &error);
     if !disk.exists(&dir.join(MARK)).map_err(cannot)? {
         return Ok(());
     }
     let _lock = lock(disk, dir)?;
-    let bytes = small_file::read(disk, dir, MARK).map_err(cannot)?.unwrap_or_default();
-    let mark: Mark = serde_json::from_slice(&bytes)
-        .map_err(|error| cannot(StorageError::corrupted(dir.join(MARK), 0, error.to_string())))?;
+    let vanished = || cannot(StorageError::corrupted(dir.join(MARK), 0, "another process removed it"));
+    let mark = small_file::read_json(disk, dir, MARK).map_err(cannot)?.ok_or_else(vanished)?;
     move_all(disk, dir, mark).map(drop)
 }
 
-/// Drops an unfinished refill or first start, in a directory whose database was replaced.
+/// Cancels an unfinished refill or first start after the directory's database was replaced.
 pub(crate) fn abandon(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
     small_file::remove(disk, dir, MARK)?;
     FirstStart::remove(disk, dir)
 }
 
 fn cannot_set_aside(dir: &Path, error: &StorageError) -> Failure {
-    Failure::new(
-        format!("cannot set the damaged files in {} aside", dir.display()),
-        error,
-        "move the directory away, and start the node in a new one with its --name and --join; the others have all that was \
-         committed",
-    )
+    let next = "move the directory away, and start the node in a new one with its --name and --join; the other nodes \
+                have all committed data";
+    Failure::new(format!("cannot set the damaged files in {} aside", dir.display()), error, next)
 }
 
-fn move_all(disk: &dyn Disk, dir: &Path, mark: Mark) -> Result<FirstStart, Failure> {
+fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStartFile, Failure> {
     let moved = || -> Result<(), StorageError> {
         let to = dir.join(&mark.to);
         disk.create_dir_all(&to)?;
-        for name in disk.list_dir(dir)?.iter().filter(|name| is_of_the_engine(name)) {
+        for name in disk.list_dir(dir)?.iter().filter(|name| is_engine_file(name)) {
             disk.rename(&dir.join(name), &to.join(name))?;
         }
         disk.sync_dir(&to)?;
         disk.sync_dir(dir)?;
-        mark.first_start.write(disk, dir)?;
+        small_file::write_json(disk, dir, first_start::FILE, &mark.first_start)?;
         small_file::remove(disk, dir, MARK)
     };
     moved().map_err(|error| cannot_set_aside(dir, &error))?;
-    warn!(
-        to = %dir.join(&mark.to).display(),
-        "the damaged files are set aside; the node joins again with an empty log, and is filled by the others"
-    );
+    warn!(to = %dir.join(&mark.to).display(), "the damaged files are set aside; the node rejoins with an empty log");
     Ok(mark.first_start)
 }
 
-/// What holds the node's promises and data. All else in a directory can stay.
-fn is_of_the_engine(name: &str) -> bool {
-    let generation = name.strip_prefix('g').is_some_and(|rest| rest.parse::<u64>().is_ok());
-    generation || matches!(name, "node.meta" | "vote")
+/// Whether `name` holds the node's data, identity or vote. All other files stay in place.
+fn is_engine_file(name: &str) -> bool {
+    is_generation(name) || matches!(name, "node.meta" | "vote")
 }
 
-/// Whether this is a folder with damaged files.
+/// Whether `name` is a folder of damaged files.
 pub fn is_aside(name: &str) -> bool {
     name.strip_prefix(ASIDE).is_some_and(|rest| rest.parse::<u64>().is_ok())
 }
@@ -240,16 +229,16 @@ fn free_name(disk: &dyn Disk, dir: &Path) -> Result<String, StorageError> {
     Ok(names.into_iter().find(|name| !taken.contains(name)).expect("there is always another number"))
 }
 
-/// Says that nobody needs what was set aside: this node has everything again.
-pub fn not_needed(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
+/// Logs that each folder of damaged files can be removed. Call this once the node has caught up.
+pub fn log_removable_folders(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
     for name in disk.list_dir(dir)?.iter().filter(|name| is_aside(name)) {
         let folder = dir.join(name);
-        info!(folder = %folder.display(), "this node has everything again; the damaged files in this folder can be removed");
+        info!(folder = %folder.display(), "this node has caught up; the damaged files in this folder can be removed");
     }
     Ok(())
 }
 
-/// The lock of the directory, as the engine takes it: two starts must not set the same files aside.
+/// Takes the engine's directory lock, so that two processes never set the same files aside.
 fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
     let error = match disk.lock(&dir.join("lock")) {
         Ok(Some(lock)) => return Ok(lock),
@@ -259,33 +248,31 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
     Err(open_error::explain(dir, &error))
 }
 
-/// Waits until a quorum that has a leader answers without this node; why there is none.
-async fn led(known: &Known, hosts: &[String], patience: Duration) -> Result<Joined, String> {
-    let until = Instant::now() + patience;
+/// Waits until the peers have a leader and a quorum without this node. The error explains why they do not.
+async fn wait_for_quorum(known: &ClusterFile, hosts: &[String], timeout: Duration) -> Result<HostResponse, String> {
+    let until = Instant::now() + timeout;
     let mut committed = None;
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let others = join::ask_for(hosts, left, known.cluster()).await;
         let others =
             others.map_err(|_| format!("no other node of its cluster answers (asked: {})", hosts.join(", ")))?;
-        if known.cluster().is_none_or(|cluster| cluster.0 != others.cluster_id) {
+        if known.cluster().is_none_or(|cluster| cluster.0 != others.cluster.cluster_id) {
             return Err(format!("{} belongs to another cluster, and no node of its own answers", others.host));
         }
-        if others.is_led && quorum_applies(&others.members, &mut committed) {
+        if others.is_led && quorum_applies(&others.cluster.members, &mut committed) {
             return Ok(others);
         }
         if Instant::now() >= until {
-            return Err(
-                "too few of the other voters answer and apply the log: they have no quorum without this node, so its files may be \
-                        the only ones with what was acknowledged"
-                    .to_owned(),
-            );
+            let why = "too few of the other voters answer and apply the log: they have no quorum without this node, so \
+                       its files may hold the only copy of acknowledged writes";
+            return Err(why.to_owned());
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Whether a quorum has applied what was `committed` when this was first asked.
+/// Whether a quorum has applied the log up to `committed`, which the first call sets to the highest known commit index.
 fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
     let index = |at: Option<Position>| at.map_or(0, |at| at.index);
     let newest = members.iter().map(|member| index(member.committed).max(index(member.applied))).max();
@@ -294,15 +281,15 @@ fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
     voters.clone().filter(|voter| !voter.unreachable && index(voter.applied) >= wanted).count() > voters.count() / 2
 }
 
-/// Whether the cluster waits for this very node.
-fn check_member(known: &Known, others: &Joined) -> Result<(), String> {
+/// Checks that the cluster lists this node, under the same name, as an unreachable member.
+fn check_member(known: &ClusterFile, others: &Joined) -> Result<(), String> {
     match others.members.iter().find(|member| member.raft_id == known.raft_id) {
         Some(member) if member.name != known.name => {
             Err(format!("its cluster knows it as {}, and the directory as {}", member.name, known.name))
         }
         Some(member) if !member.unreachable => Err(format!("another process runs as this node, at {}", member.address)),
         Some(_) => Ok(()),
-        None => Err(format!("{} is no member of its cluster any more", known.name)),
+        None => Err(format!("{} is no longer a member of its cluster", known.name)),
     }
 }
 
@@ -314,14 +301,12 @@ mod tests {
 
     const FILES: [&str; 3] = ["g1", "node.meta", "vote"];
 
-    /// A directory as a crash leaves it when so many files were moved.
+    /// Creates the directory that a crash leaves after `moved` files were moved.
     fn interrupted(moved: usize) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        let (name, listen, advertise) = ("n1".to_owned(), "127.0.0.1:1".to_owned(), "127.0.0.1:1".to_owned());
-        let how = How::Join("127.0.0.1:2".to_owned());
-        let first_start = FirstStart { name, listen, advertise, how, join_as: None, again: true };
-        let mark = serde_json::to_vec(&Mark { to: "damaged-1".to_owned(), first_start }).unwrap();
-        small_file::write(&RealDisk::new(), dir.path(), MARK, &mark).unwrap();
+        let mark = br#"{"to": "damaged-1", "first_start": {"name": "n1", "listen": "127.0.0.1:1",
+            "advertise": "127.0.0.1:1", "how": {"join": "127.0.0.1:2"}, "join_as": null, "again": true}}"#;
+        small_file::write(&RealDisk::new(), dir.path(), MARK, mark).unwrap();
         std::fs::create_dir(dir.path().join("damaged-1")).unwrap();
         for (number, name) in FILES.iter().enumerate() {
             std::fs::write(dir.path().join(if number < moved { "damaged-1" } else { "." }).join(name), name).unwrap();
@@ -339,9 +324,11 @@ mod tests {
     fn setting_aside_is_finished_by_the_next_start() {
         for moved in 0..=FILES.len() {
             let dir = interrupted(moved);
-            go_on(&RealDisk::new(), dir.path()).unwrap();
+            resume(&RealDisk::new(), dir.path()).unwrap();
             assert_eq!(names(dir.path()), ["damaged-1", "first-start", "lock"]);
             assert_eq!(names(&dir.path().join("damaged-1")), FILES);
+            let file = small_file::read_json::<FirstStartFile>(&RealDisk::new(), dir.path(), first_start::FILE);
+            assert!(file.unwrap().unwrap().is_refill);
         }
     }
 
@@ -359,7 +346,7 @@ mod tests {
     fn a_restored_database_is_not_set_aside() {
         let dir = interrupted(0);
         abandon(&RealDisk::new(), dir.path()).unwrap();
-        go_on(&RealDisk::new(), dir.path()).unwrap();
+        resume(&RealDisk::new(), dir.path()).unwrap();
         assert_eq!(names(dir.path()), ["damaged-1", "g1", "node.meta", "vote"]);
     }
 }

@@ -1,18 +1,20 @@
-//! Small files beside the engine's in a node's directory: `first-start`, `home`, `pid` and `seed-from`.
+//! The server's own small files in a node's directory, such as `first-start`, `home`, `pid` and `seed-from`.
 //!
-//! A small file is replaced as a whole: written under another name, synced, renamed, and its directory synced. So a
-//! crash leaves the old content or the new, never a part.
+//! A small file is replaced atomically: write a temporary file, sync it, rename it, sync the directory. A crash leaves
+//! either the old content or the new.
 
 use std::io::IoSlice;
 use std::path::Path;
 
 use calamus_engine::env::{Disk, OpenMode};
 use calamus_engine::error::StorageError;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-/// More is not read: these files have a few hundred bytes.
+/// A longer file counts as corrupted: these files hold a few hundred bytes.
 const MAX_BYTES: u64 = 64 << 10;
 
-/// Writes `DIR/name`, replacing what was there; durable on return.
+/// Creates or replaces `DIR/name`. The file is durable on return.
 pub fn write(disk: &dyn Disk, directory: &Path, name: &str, content: &[u8]) -> Result<(), StorageError> {
     let fresh = directory.join(format!("{name}.new"));
     if disk.exists(&fresh)? {
@@ -25,7 +27,7 @@ pub fn write(disk: &dyn Disk, directory: &Path, name: &str, content: &[u8]) -> R
     disk.sync_dir(directory)
 }
 
-/// Reads `DIR/name`, or `None` if it is not there.
+/// Reads `DIR/name`; `None` if it does not exist.
 pub fn read(disk: &dyn Disk, directory: &Path, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
     let path = directory.join(name);
     if !disk.exists(&path)? {
@@ -41,7 +43,22 @@ pub fn read(disk: &dyn Disk, directory: &Path, name: &str) -> Result<Option<Vec<
     Ok(Some(content))
 }
 
-/// Removes `DIR/name` if it is there; durable on return.
+/// Writes `value` to `DIR/name` as JSON. The file is durable on return.
+pub(crate) fn write_json(disk: &dyn Disk, dir: &Path, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
+    write(disk, dir, name, &serde_json::to_vec_pretty(value).expect("strings and numbers always serialize"))
+}
+
+/// Reads `DIR/name` as JSON; `None` if it does not exist. Invalid JSON is reported as corruption.
+pub(crate) fn read_json<T: DeserializeOwned>(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+) -> Result<Option<T>, StorageError> {
+    let parsed = read(disk, dir, name)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+    parsed.map_err(|error| StorageError::corrupted(dir.join(name), 0, error.to_string()))
+}
+
+/// Removes `DIR/name` if it exists. The removal is durable on return.
 pub fn remove(disk: &dyn Disk, directory: &Path, name: &str) -> Result<(), StorageError> {
     let path = directory.join(name);
     if !disk.exists(&path)? {

@@ -1,4 +1,4 @@
-//! What of a frame a watcher wants, as messages.
+//! Selects the changes of a frame that a watcher asked for, and converts them to messages.
 
 use std::collections::HashMap;
 use std::ops::Bound;
@@ -14,68 +14,69 @@ use calamus_proto::v1::{
 use calamus_replication::execute::range::KeyRange;
 use prost::Message;
 
-/// Changes of one message take no more than this, if they are more than one, in bytes: with all that wraps them they
-/// are below what clients take. A value has 8 MiB at most.
+/// The size limit for a message with several changes. The margin keeps the whole message below the client's limit. A
+/// single change always fits, because a value has at most 8 MiB.
 const CHANGES_BYTES: usize = MAX_MESSAGE_BYTES - (512 << 10);
 
-/// What a watcher wants.
+/// The selection that a watcher asked for.
 pub struct Filter {
     /// The tree; `None` for all.
     pub tree: Option<String>,
-    /// The keys.
+    /// The range of keys.
     pub range: KeyRange,
-    /// Leave the values out.
+    /// Omit the values.
     pub keys_only: bool,
-    /// With all trees, those of the system too.
+    /// When watching all trees, include the system trees.
     pub include_system: bool,
 }
 
 impl Filter {
-    /// The messages of a frame for a watcher that stands at txn `follows`. `new` are its changes that count.
+    /// Builds the messages for `new`, the changes of `frame` that the watcher has not seen. `follows` is the last txn
+    /// id that the client has received.
     pub fn messages(&self, frame: &FrameChanges, new: &[Change], follows: u64) -> Vec<WatchTransaction> {
         let mut messages: Vec<WatchTransaction> = Vec::new();
-        let mut stands_at = follows;
+        let mut previous_txn = follows;
         for of_txn in new.chunk_by(|a, b| a.txn == b.txn) {
             let wanted: Vec<&Change> = of_txn.iter().filter(|change| self.wants(frame, change)).collect();
             if wanted.is_empty() {
                 continue;
             }
             let txn_id = of_txn[0].txn.0;
-            let begun = WatchTransaction {
+            let template = WatchTransaction {
                 txn_id,
-                follows: stands_at,
+                follows: previous_txn,
                 wall_time_micros: frame.wall_time_micros(),
                 ..WatchTransaction::default()
             };
-            self.fill(begun, &wanted, frame, CHANGES_BYTES, &mut messages);
-            stands_at = txn_id;
+            self.fill(template, &wanted, frame, CHANGES_BYTES, &mut messages);
+            previous_txn = txn_id;
         }
         messages
     }
 
-    /// Puts changes into as few messages as they fit into.
+    /// Packs the changes of one transaction into as few messages as possible.
     fn fill(
         &self,
-        begun: WatchTransaction,
+        template: WatchTransaction,
         wanted: &[&Change],
         frame: &FrameChanges,
-        most_bytes: usize,
+        max_bytes: usize,
         messages: &mut Vec<WatchTransaction>,
     ) {
-        let mut message = begun.clone();
-        let (mut places, mut bytes) = (HashMap::new(), 0);
+        let mut message = template.clone();
+        let (mut tree_indexes, mut bytes) = (HashMap::new(), 0);
         for change in wanted {
             let name = &frame.trees()[usize::from(change.tree)];
-            let next = places.len();
-            let tree = *places.entry(change.tree).or_insert(next);
+            let next = tree_indexes.len();
+            let tree = *tree_indexes.entry(change.tree).or_insert(next);
             let change = WatchChange { tree: tree as u32, kind: Some(self.kind(&change.kind)) };
-            // Its tag, the length before it, and its tree's name once more.
+            // Allow for the field tag, the length prefix and one copy of the tree name.
             let size = change.encoded_len() + 8 + name.len();
-            if bytes + size > most_bytes && !message.changes.is_empty() {
+            if bytes + size > max_bytes && !message.changes.is_empty() {
                 message.more = true;
-                messages.push(std::mem::replace(&mut message, begun.clone()));
+                messages.push(std::mem::replace(&mut message, template.clone()));
                 bytes = 0;
-                // Names are told again: each message can be read alone.
+                // Repeat the tree names, so that each message is self-contained.
                 message.trees.clone_from(&messages.last().expect("pushed just now").trees);
             }
             bytes += size;
@@ -94,7 +95,7 @@ impl Filter {
             None => self.include_system || !name.starts_with('$'),
         };
         match &change.kind {
-            // Also where it is the new name that is watched.
+            // A rename is reported to watchers of either name.
             ChangeKind::RenameTree { new_name } => wants_tree(name) || wants_tree(new_name),
             _ if !wants_tree(name) => false,
             ChangeKind::CreateTree { .. } | ChangeKind::DropTree => true,
@@ -107,23 +108,23 @@ impl Filter {
         }
     }
 
-    /// Whether a deleted range may have had keys that are watched.
+    /// Whether a deleted range overlaps the watched range.
     fn touches(&self, deleted: &Bounds) -> bool {
         let begins_before_the_end = match (&deleted.start, self.range.end()) {
             (Bound::Included(start) | Bound::Excluded(start), Some(end)) => &start[..] < end,
             _ => true,
         };
-        let ends_behind_the_start = match &deleted.end {
+        let ends_after_the_start = match &deleted.end {
             Bound::Included(end) => &end[..] >= self.range.start(),
             Bound::Excluded(end) => &end[..] > self.range.start(),
             Bound::Unbounded => true,
         };
-        begins_before_the_end && ends_behind_the_start && !self.range.is_empty()
+        begins_before_the_end && ends_after_the_start && !self.range.is_empty()
     }
 
     fn kind(&self, kind: &ChangeKind) -> Kind {
         let value_of = |value: &ChangedValue| if self.keys_only { Bytes::new() } else { value.to_bytes() };
-        // The values of a key with many are what was added or removed, as its key is.
+        // In a multi-value tree the value identifies the change just as the key does, so `keys_only` keeps it.
         let member = |key: &Bytes, value: &ChangedValue| ValueChange { key: key.clone(), value: value.to_bytes() };
         match kind {
             ChangeKind::Put { key, value } => Kind::Put(PutChange { key: key.clone(), value: value_of(value) }),

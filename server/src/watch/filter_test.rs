@@ -1,10 +1,10 @@
-//! What watchers are told of a frame, by what they asked for.
+//! Tests of the messages that each filter produces.
 
 use calamus_engine::{Batch, Database, TxnId};
 
 use super::*;
 
-/// The frames of what each of `txns` does, and where a reader of all of them begins.
+/// Commits `txns`, and returns each frame with its number of new changes.
 fn frames(txns: &[&dyn Fn(&mut Batch)]) -> Vec<(FrameChanges, usize)> {
     let temp = tempfile::tempdir().unwrap();
     let database = Database::open(temp.path()).unwrap();
@@ -29,19 +29,19 @@ fn filter(tree: &str, prefix: &str) -> Filter {
     Filter { tree, range, keys_only: false, include_system: false }
 }
 
-fn told(filter: &Filter, frames: &[(FrameChanges, usize)]) -> Vec<WatchTransaction> {
-    let mut stands_at = 0;
-    let mut told = Vec::new();
+fn sent(filter: &Filter, frames: &[(FrameChanges, usize)]) -> Vec<WatchTransaction> {
+    let mut previous_txn = 0;
+    let mut sent = Vec::new();
     for (frame, new) in frames {
-        told.extend(filter.messages(frame, frame.last(*new), stands_at));
-        stands_at = told.last().map_or(0, |message: &WatchTransaction| message.txn_id);
+        sent.extend(filter.messages(frame, frame.last(*new), previous_txn));
+        previous_txn = sent.last().map_or(0, |message: &WatchTransaction| message.txn_id);
     }
-    told
+    sent
 }
 
-/// Tree, and kind in short, of all changes.
-fn short(told: &[WatchTransaction]) -> Vec<String> {
-    let changes = told.iter().flat_map(|txn| txn.changes.iter().map(move |change| (txn, change)));
+/// Summarizes each change as its txn id, tree and kind.
+fn short(sent: &[WatchTransaction]) -> Vec<String> {
+    let changes = sent.iter().flat_map(|txn| txn.changes.iter().map(move |change| (txn, change)));
     changes
         .map(|(txn, change)| {
             let tree = &txn.trees[change.tree as usize];
@@ -82,30 +82,30 @@ fn workload() -> Vec<(FrameChanges, usize)> {
 }
 
 #[test]
-fn a_watch_is_of_a_name_and_of_keys() {
+fn a_watch_filters_by_tree_name_and_key_range() {
     let frames = workload();
-    let of = |tree, prefix| short(&told(&filter(tree, prefix), &frames));
+    let of = |tree, prefix| short(&sent(&filter(tree, prefix), &frames));
     assert_eq!(of("a", "x"), ["1 a created", "1 a put x1=1", "4 a renamed c"]);
     assert_eq!(of("a", "y"), ["1 a created", "1 a put y1=2", "3 a delete range", "4 a renamed c"]);
     assert_eq!(of("c", ""), ["4 a renamed c", "5 c delete x1"]);
     assert_eq!(of("b", ""), ["2 b created", "2 b put x2=1", "4 b dropped"]);
     assert_eq!(of("none", ""), [""; 0]);
-    assert_eq!(of("", "x").len(), 7, "all trees, but for the system's");
+    assert_eq!(of("", "x").len(), 7, "all trees except system trees");
     let all = Filter { include_system: true, keys_only: true, ..filter("", "") };
-    let system: Vec<String> = short(&told(&all, &frames)).into_iter().filter(|line| line.contains('$')).collect();
+    let system: Vec<String> = short(&sent(&all, &frames)).into_iter().filter(|line| line.contains('$')).collect();
     assert_eq!(system, ["1 $system created", "1 $system put x1=0"]);
 }
 
 #[test]
-fn each_transaction_says_which_one_the_watcher_had_before() {
-    let told = told(&filter("a", ""), &workload());
-    let steps: Vec<(u64, u64)> = told.iter().map(|txn| (txn.follows, txn.txn_id)).collect();
+fn each_transaction_names_the_previous_one_sent() {
+    let sent = sent(&filter("a", ""), &workload());
+    let steps: Vec<(u64, u64)> = sent.iter().map(|txn| (txn.follows, txn.txn_id)).collect();
     assert_eq!(steps, [(0, 1), (1, 3), (3, 4)]);
-    assert!(told.iter().all(|txn| txn.wall_time_micros > 0 && !txn.more));
+    assert!(sent.iter().all(|txn| txn.wall_time_micros > 0 && !txn.more));
 }
 
 #[test]
-fn a_transaction_that_fits_no_message_goes_on_in_the_next() {
+fn a_transaction_larger_than_a_message_continues_in_the_next() {
     let frames = frames(&[&|batch| {
         batch.create_tree("a").unwrap();
         batch.create_tree("b").unwrap();
@@ -116,8 +116,8 @@ fn a_transaction_that_fits_no_message_goes_on_in_the_next() {
     let (filter, (frame, new)) = (filter("", ""), &frames[0]);
     let wanted: Vec<&Change> = frame.last(*new).iter().collect();
     let mut parts = Vec::new();
-    let begun = WatchTransaction { txn_id: 1, ..WatchTransaction::default() };
-    filter.fill(begun, &wanted, frame, 500, &mut parts);
+    let template = WatchTransaction { txn_id: 1, ..WatchTransaction::default() };
+    filter.fill(template, &wanted, frame, 500, &mut parts);
     assert!(parts.len() > 5 && parts.iter().rev().skip(1).all(|part| part.more) && !parts.last().unwrap().more);
     assert!(parts.iter().all(|part| part.encoded_len() < 700));
     let whole = filter.messages(frame, frame.last(*new), 0);
@@ -125,7 +125,7 @@ fn a_transaction_that_fits_no_message_goes_on_in_the_next() {
     assert_eq!(short(&parts), short(&whole));
 }
 
-/// The most changes that a record of 16 MiB may hold, and the largest values, fit into a message.
+/// Covers the largest value and the largest number of changes in a 16 MiB record.
 #[test]
 fn the_largest_transactions_fit_into_one_message() {
     type Case<'c> = (&'c dyn Fn(&mut Batch), usize);
@@ -150,9 +150,9 @@ fn the_largest_transactions_fit_into_one_message() {
     ];
     for (work, count) in large {
         let frames = frames(&[&|batch| batch.create_tree("a").map(|_| ()).unwrap(), work]);
-        let told = told(&filter("a", ""), &frames);
-        assert_eq!(told.len(), 2, "{count} changes: one message a transaction");
-        assert_eq!(told[1].changes.len(), count);
-        assert!(told[1].encoded_len() < MAX_MESSAGE_BYTES);
+        let sent = sent(&filter("a", ""), &frames);
+        assert_eq!(sent.len(), 2, "{count} changes: one message per transaction");
+        assert_eq!(sent[1].changes.len(), count);
+        assert!(sent[1].encoded_len() < MAX_MESSAGE_BYTES);
     }
 }

@@ -1,20 +1,19 @@
-//! Watches: committed changes as streams, from any node.
+//! Watches: streams of committed changes, served by any node.
 //!
 //! ```text
-//! tip      the newest frames, read and decoded once for all watchers of this node
-//! stream   one watcher: from its position to the tip, and on as frames come
-//! filter   what of a frame a watcher wants, as messages
+//! tip      a cache of the newest frames, decoded once for all watchers of this node
+//! stream   one watcher: catches up from the journal, then follows the tip
+//! filter   selects a watcher's changes and converts them to messages
 //! ```
 //!
-//! Contract:
-//! - What a watcher gets is what `calamus_engine::feed` gives: committed, applied and durable here, each transaction once and in
-//!   order, whole.
-//! - A watcher costs no thread. At the tip it takes decoded frames from memory; farther behind, a thread for blocking work
-//!   reads about `READ_BYTES` of the journal when the client has taken what was read before. HTTP/2's flow control is the
-//!   only pace. So at most that much waits for a client, or one transaction, and a message on its way.
-//! - The journal is not kept for anybody. When it is recycled beneath a watcher, the stream ends and says so.
-//! - Writers never wait for a watcher: the thread at the tip takes frames that are committed, and drops them when
-//!   `TIP_BYTES` of newer ones are there.
+//! Guarantees:
+//! - A watcher receives the engine's change feed: transactions that are committed, applied and durable on this node.
+//!   Each arrives once, complete and in order.
+//! - A watcher needs no thread of its own. At the tip it takes decoded frames from memory. If it lags, a blocking task
+//!   reads about `READ_BYTES` of the journal each time the client has consumed the previous read. Only HTTP/2 flow
+//!   control paces the stream. So the node buffers one read or one transaction per client, plus one message in flight.
+//! - Watchers do not pin the journal. If a watcher's position is purged, its stream ends and reports that.
+//! - Writers never wait for a watcher. The tip evicts a frame once it holds `TIP_BYTES` of newer frames.
 
 mod filter;
 mod stream;
@@ -22,7 +21,7 @@ mod tip;
 
 pub use stream::{WatchStream, Watches};
 
-/// About how much of the journal is read at a time for a watcher that is behind, in bytes.
+/// The approximate size of one journal read for a lagging watcher.
 const READ_BYTES: usize = 1 << 20;
-/// About how much of the newest frames is kept decoded while somebody watches, in bytes.
+/// The approximate size of the frames that the tip caches.
 const TIP_BYTES: usize = 4 << 20;

@@ -1,5 +1,6 @@
-//! One watcher: from its position to the tip, and on as frames come.
+//! The task of one watcher: it catches up from the journal, then follows the tip.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,17 +24,17 @@ use tracing::warn;
 
 use super::READ_BYTES;
 use super::filter::Filter;
-use super::tip::{Look, Reached, SharedTip, Tip, TipEnded};
+use super::tip::{RingLookup, SharedTip, Tip, TipEnded, TipPosition};
 use crate::services::status::of_txn_error;
 
-/// How often an idle stream says how far it is, if the client does not say.
+/// The default interval between progress messages on an idle stream.
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// No client is told more often.
-const LEAST_HEARTBEAT: Duration = Duration::from_millis(50);
-/// Frames of no more bytes become messages on the thread that serves the stream; larger ones on one for such work.
+/// The shortest interval that a client can request.
+const MIN_HEARTBEAT: Duration = Duration::from_millis(50);
+/// Frames up to this size are converted to messages on the worker thread; larger frames on a blocking thread.
 const INLINE_BYTES: usize = 256 << 10;
 
-/// The answer.
+/// The response stream of a watch.
 pub type WatchStream = ReceiverStream<Result<WatchResponse, Status>>;
 
 /// The watches of a node.
@@ -43,23 +44,25 @@ pub struct Watches {
     tip: SharedTip,
 }
 
-/// How a stream ends, but for the client's going.
-enum Ended {
-    Gone,
-    Told(watch_end::Why),
+/// Why a stream ends.
+enum StreamEnd {
+    /// The client has disconnected.
+    Disconnected,
+    /// This node cannot serve the position. The last message gives the reason.
+    Rejected(watch_end::Why),
     Failed(TxnError),
 }
 
 impl Watches {
-    /// None yet.
+    /// Creates the watch service for `node`.
     pub fn new(node: Node) -> Watches {
         Watches { node, tip: SharedTip::default() }
     }
 
-    /// Begins a stream. What the position says is looked at within it.
+    /// Starts a watch. An unusable start position is reported within the stream.
     ///
     /// # Errors
-    /// When the request contradicts itself; when nobody can say what is committed now.
+    /// If the request is invalid, or if it starts at "now" and the linearizable read fails.
     pub async fn start(&self, request: WatchRequest) -> Result<WatchStream, TxnError> {
         let filter = filter_of(&request)?;
         let start = match request.start {
@@ -69,17 +72,17 @@ impl Watches {
             }
             Some(start) => start,
             None => {
-                return Err(TxnError::invalid(reason::BAD_OPERATION, "say where the watch starts: now, after, oldest"));
+                return Err(TxnError::invalid(reason::BAD_OPERATION, "a watch needs a start: now, after or oldest"));
             }
         };
-        // Before the position is looked for: what is committed from here on, the tip has.
+        // Hold the tip before resolving the position, so that the tip sees every later commit.
         let engine = self.node.engine();
         let tip = self.tip.hold(engine).map_err(|error| {
             TxnError::not_committed(reason::OVERLOADED, format!("no thread can be started for watches: {error}"))
         })?;
         let heartbeat = match request.heartbeat_ms {
             0 => HEARTBEAT,
-            millis => Duration::from_millis(millis.into()).max(LEAST_HEARTBEAT),
+            millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
         let (sender, receiver) = mpsc::channel(1);
         let watcher = Watcher { node: self.node.clone(), filter: Arc::new(filter), tip, heartbeat, sender };
@@ -108,144 +111,134 @@ struct Watcher {
 
 impl Watcher {
     async fn run(self, start: Start) {
-        let last = match self.follow(start).await {
-            Ended::Gone => return,
-            Ended::Told(why) => Ok(message(Event::End(WatchEnd { why: Some(why) }))),
-            Ended::Failed(error) => Err(of_txn_error(&error)),
+        let Err(ended) = self.follow(start).await;
+        let last = match ended {
+            StreamEnd::Disconnected => return,
+            StreamEnd::Rejected(mut why) => {
+                if let watch_end::Why::NotHeld(not_held) = &mut why {
+                    // Other members may still hold the position.
+                    let this = self.node.engine().identity().raft_id.0;
+                    not_held.members =
+                        self.node.members().into_iter().filter(|member| member.raft_id != this).collect();
+                }
+                Ok(message(Event::End(WatchEnd { why: Some(why) })))
+            }
+            StreamEnd::Failed(error) => Err(of_txn_error(&error)),
         };
-        // A client that is gone needs no last word.
+        // The client may have disconnected by now.
         let _ = self.sender.send(last).await;
     }
 
-    async fn follow(&self, start: Start) -> Ended {
-        let found = self.blocking(move |engine| place_of(engine, &start)).await;
-        let mut place = match found {
-            Ok(Ok(place)) => place,
-            Ok(Err(why)) | Err(why) => return self.with_members(why),
-        };
+    async fn follow(&self, start: Start) -> Result<Infallible, StreamEnd> {
+        let mut place = self.blocking(move |engine| resolve_start(engine, &start)).await??;
         let mut reached = self.tip.reached();
         let begin = WatchBegin {
             position: Some(position(self.node.engine(), place.through())),
             node: self.node.engine().identity().name,
             applied_txn: self.node.engine().applied().txn_id.0,
         };
-        let mut told = place.through().0;
-        if self.send(Event::Begin(begin)).await.is_err() {
-            return Ended::Gone;
-        }
+        let mut last_sent = place.through().0;
+        self.send(Event::Begin(begin)).await?;
         let mut beat = Instant::now() + self.heartbeat;
         loop {
-            let frames = match self.next_frames(&mut place, &mut reached, beat).await {
-                Ok(frames) => frames,
-                Err(why) => return self.with_members(why),
-            };
-            for frame in frames {
-                match self.tell(&mut place, frame, &mut told).await {
-                    Ok(true) => beat = Instant::now() + self.heartbeat,
-                    Ok(false) => {}
-                    Err(why) => return self.with_members(why),
+            for frame in self.next_frames(&mut place, &mut reached, beat).await? {
+                if self.send_frame(&mut place, frame, &mut last_sent).await? {
+                    beat = Instant::now() + self.heartbeat;
                 }
             }
             if Instant::now() >= beat {
-                if self.send(Event::Progress(self.progress(place.through()))).await.is_err() {
-                    return Ended::Gone;
-                }
-                told = place.through().0;
+                last_sent = place.through().0;
+                let progress = WatchProgress { txn_id: last_sent, read_point: Some(self.node.local_point()) };
+                self.send(Event::Progress(progress)).await?;
                 beat = Instant::now() + self.heartbeat;
             }
         }
     }
 
-    /// What comes next: from the tip, or from the journal. Nothing if there is none before `beat`.
+    /// Returns the next frames from the tip or the journal. If there are none yet, waits for a commit or for `beat` and
+    /// returns an empty list.
     async fn next_frames(
         &self,
         place: &mut FeedPlace,
-        reached: &mut watch::Receiver<Reached>,
+        reached: &mut watch::Receiver<TipPosition>,
         beat: Instant,
-    ) -> Result<Vec<Arc<FrameChanges>>, Ended> {
+    ) -> Result<Vec<Arc<FrameChanges>>, StreamEnd> {
         let ended = reached.borrow_and_update().ended.clone();
         if ended == Some(TipEnded::Closed) {
             return Err(stopping());
         }
-        match self.tip.look(place.next(), READ_BYTES) {
-            Look::Frames(frames) => Ok(frames),
-            Look::Older => {
+        match self.tip.lookup(place.next(), READ_BYTES) {
+            RingLookup::Frames(frames) => Ok(frames),
+            RingLookup::Older => {
                 let from = place.clone();
                 let frames = self.blocking(move |engine| read(engine, &from)).await??;
-                // What is before the tip is there, unless the journal was closed.
+                // Frames before the tip are always readable unless the journal is closed.
                 if frames.is_empty() { Err(stopping()) } else { Ok(frames) }
             }
-            Look::ToCome => {
+            RingLookup::Pending => {
                 if let Some(TipEnded::Failed(why)) = ended {
                     return Err(unreadable(&why));
                 }
                 tokio::select! {
-                    // An error means that there is no tip any more, and this watcher holds it.
+                    // This cannot fail: the watcher keeps the tip, and so the sender, alive.
                     _ = reached.changed() => {}
                     () = tokio::time::sleep_until(beat) => {}
-                    () = self.sender.closed() => return Err(Ended::Gone),
+                    () = self.sender.closed() => return Err(StreamEnd::Disconnected),
                 }
                 Ok(Vec::new())
             }
         }
     }
 
-    /// Tells the client what it wants of a frame; whether that was anything. `told` is the position that it knows.
-    async fn tell(&self, place: &mut FeedPlace, frame: Arc<FrameChanges>, told: &mut u64) -> Result<bool, Ended> {
+    /// Sends the matching changes of a frame, and returns whether there were any. Updates `last_sent`, the client's
+    /// position.
+    async fn send_frame(
+        &self,
+        place: &mut FeedPlace,
+        frame: Arc<FrameChanges>,
+        last_sent: &mut u64,
+    ) -> Result<bool, StreamEnd> {
         let new = place.take(&frame).map_err(ended)?.len();
         if new == 0 {
             return Ok(false);
         }
-        let (filter, follows) = (self.filter.clone(), *told);
+        let (filter, follows) = (self.filter.clone(), *last_sent);
         let bytes = frame.frame().frame_bytes();
         let make = move || filter.messages(&frame, frame.last(new), follows);
         let messages = if bytes <= INLINE_BYTES { make() } else { self.blocking(move |_| make()).await? };
         let any = !messages.is_empty();
         for transaction in messages {
-            *told = transaction.txn_id;
+            *last_sent = transaction.txn_id;
             self.send(Event::Transaction(transaction)).await?;
         }
         Ok(any)
     }
 
-    fn progress(&self, through: TxnId) -> WatchProgress {
-        WatchProgress { txn_id: through.0, read_point: Some(self.node.local_point()) }
+    async fn send(&self, event: Event) -> Result<(), StreamEnd> {
+        self.sender.send(Ok(message(event))).await.map_err(|_| StreamEnd::Disconnected)
     }
 
-    async fn send(&self, event: Event) -> Result<(), Ended> {
-        self.sender.send(Ok(message(event))).await.map_err(|_| Ended::Gone)
-    }
-
-    /// Work that may wait for the disk, on a thread for that.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Engine) -> T + Send + 'static) -> Result<T, Ended> {
+    /// Runs work that may wait for the disk on a blocking thread.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Engine) -> T + Send + 'static,
+    ) -> Result<T, StreamEnd> {
         let engine = self.node.engine().clone();
         tokio::task::spawn_blocking(move || work(&engine)).await.map_err(|_| {
-            let what = "the watch broke off inside the node; see its log, and watch on another one";
-            Ended::Failed(TxnError::not_committed(reason::STORAGE, what))
+            let what = "the watch failed inside the node; see its log, and watch on another node";
+            StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, what))
         })
     }
-
-    /// Who may hold what this node does not.
-    fn with_members(&self, ended: Ended) -> Ended {
-        match ended {
-            Ended::Told(watch_end::Why::NotHeld(not_held)) => {
-                let this = self.node.engine().identity().raft_id.0;
-                let members = self.node.members().into_iter().filter(|member| member.raft_id != this).collect();
-                Ended::Told(watch_end::Why::NotHeld(WatchNotHeld { members, ..not_held }))
-            }
-            other => other,
-        }
-    }
 }
 
-fn stopping() -> Ended {
-    let text = "this node ends; watch on another one, from the last position";
-    Ended::Failed(TxnError::not_committed(reason::STOPPING, text))
+fn stopping() -> StreamEnd {
+    let text = "this node is shutting down; watch on another node, from the last position";
+    StreamEnd::Failed(TxnError::not_committed(reason::STOPPING, text))
 }
 
-fn unreadable(why: &dyn std::fmt::Display) -> Ended {
-    let text = format!("this node cannot go on with its journal: {why}; watch on another one, from the last position");
-    Ended::Failed(TxnError::not_committed(reason::STORAGE, text))
+fn unreadable(why: &dyn std::fmt::Display) -> StreamEnd {
+    let text = format!("this node cannot read its journal: {why}; watch on another node, from the last position");
+    StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, text))
 }
 
 fn message(event: Event) -> WatchResponse {
@@ -257,8 +250,8 @@ fn position(engine: &Engine, txn_id: TxnId) -> WatchPosition {
     WatchPosition { database_id, timeline: engine.timeline().0, txn_id: txn_id.0 }
 }
 
-/// Where the watch begins.
-fn place_of(engine: &Engine, start: &Start) -> Result<FeedPlace, Ended> {
+/// Resolves the start position in this node's journal.
+fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd> {
     let Start::After(after) = start else { return engine.feed_oldest().map_err(|error| of_feed(engine, error)) };
     let timeline = engine.timeline();
     let same_database = after.database_id.is_empty() || after.database_id == engine.database_id().to_string();
@@ -267,9 +260,9 @@ fn place_of(engine: &Engine, start: &Start) -> Result<FeedPlace, Ended> {
     }
     let forked = if same_database { engine.forked_from(Timeline(after.timeline)) } else { Ok(None) };
     let forked = forked.map_err(|error| {
-        Ended::Failed(TxnError::not_committed(reason::STORAGE, format!("the timelines cannot be read: {error}")))
+        StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, format!("the timelines cannot be read: {error}")))
     })?;
-    Err(Ended::Told(watch_end::Why::OtherTimeline(WatchOtherTimeline {
+    Err(StreamEnd::Rejected(watch_end::Why::OtherTimeline(WatchOtherTimeline {
         database_id: engine.database_id().to_string(),
         timeline: timeline.0,
         forked_at_txn: forked.map(|txn_id| txn_id.0),
@@ -277,8 +270,8 @@ fn place_of(engine: &Engine, start: &Start) -> Result<FeedPlace, Ended> {
     })))
 }
 
-/// Frames of the journal, decoded.
-fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<FrameChanges>>, Ended> {
+/// Reads and decodes frames from the journal.
+fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<FrameChanges>>, StreamEnd> {
     let frames = engine.committed_frames(from, READ_BYTES).map_err(|error| of_feed(engine, error))?;
     let decoded = frames.into_iter().map(|frame| FrameChanges::decode(frame).map(Arc::new));
     decoded.collect::<Result<_, _>>().map_err(|error| {
@@ -287,18 +280,18 @@ fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<FrameChanges>>, End
     })
 }
 
-fn of_feed(engine: &Engine, error: FeedError) -> Ended {
+fn of_feed(engine: &Engine, error: FeedError) -> StreamEnd {
     match error {
         FeedError::NotHeld { oldest, .. } => {
             let oldest = Some(position(engine, oldest));
-            Ended::Told(watch_end::Why::NotHeld(WatchNotHeld { oldest, members: Vec::new() }))
+            StreamEnd::Rejected(watch_end::Why::NotHeld(WatchNotHeld { oldest, members: Vec::new() }))
         }
-        // Seeded with what does not follow what was read: the watcher begins anew from its position, which says what is what.
+        // Seeding may have replaced the log. The client restarts from its position, which is then validated again.
         other => ended(other),
     }
 }
 
-fn ended(error: FeedError) -> Ended {
+fn ended(error: FeedError) -> StreamEnd {
     let text = format!("{error}; watch again from the last position, here or on another node");
-    Ended::Failed(TxnError::not_committed(reason::STORAGE, text))
+    StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, text))
 }

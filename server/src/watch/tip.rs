@@ -1,13 +1,11 @@
-//! The newest frames, read and decoded once for all watchers of this node.
+//! The tip: a cache of the newest frames, decoded once for all watchers of this node.
 //!
-//! There is a thread as long as somebody watches: it follows the journal, decodes each frame and puts it into a ring. A
-//! hundred watchers cost one decoding, and a wake-up each. It ends when the last of them is gone; one that comes later
-//! begins another.
+//! While there are watchers, one thread follows the journal and decodes each frame into a ring. A hundred watchers cost
+//! one decoding and one wake-up each. The thread exits with the last watcher, and the next watcher starts a new thread.
 //!
-//! A journal that has failed, or cannot be read, yields nothing more: watchers are told what was read before, and then that,
-//! so that they go on at another node; a heartbeat alone would look like a cluster on which nothing happens. Whoever comes
-//! after that gets another thread, which tries again. When the node was seeded beyond what the thread had read, it begins anew
-//! at what is applied.
+//! If the journal fails or is unreadable, watchers receive the frames already read and then the error, so that they
+//! move to another node. Heartbeats alone would look like an idle cluster. A later watcher starts a new thread, which
+//! retries. If seeding moves the node past the thread's position, the thread restarts at the applied position.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -20,32 +18,32 @@ use tracing::{debug, warn};
 
 use super::TIP_BYTES;
 
-/// How far the tip is.
+/// The position of the tip.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reached {
-    /// Frames before this one are committed here.
+pub struct TipPosition {
+    /// All frames before this index are committed on this node.
     pub before: LogIndex,
-    /// Why none will come behind it.
+    /// Set if no more frames will arrive.
     pub ended: Option<TipEnded>,
 }
 
-/// Why the tip goes no farther.
+/// Why the tip has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TipEnded {
-    /// The node ends.
+    /// The node is shutting down.
     Closed,
     /// The journal has failed, or cannot be read.
     Failed(Arc<str>),
 }
 
-/// What the ring says of a frame.
-pub enum Look {
-    /// These come next, in order.
+/// The result of looking up a frame in the ring.
+pub enum RingLookup {
+    /// The frame and its successors, in order.
     Frames(Vec<Arc<FrameChanges>>),
-    /// The ring begins behind it, so that it is to be read from the journal.
+    /// The frame is older than the ring and must be read from the journal.
     Older,
-    /// It is to come.
-    ToCome,
+    /// The frame has not arrived yet.
+    Pending,
 }
 
 #[derive(Default)]
@@ -54,11 +52,11 @@ struct Ring {
     bytes: usize,
 }
 
-/// The newest frames of a node, as long as somebody holds it.
+/// The newest frames of a node. Each watcher holds a reference.
 pub struct Tip {
     ring: Mutex<Ring>,
-    reached: watch::Sender<Reached>,
-    /// Ends the thread's reader.
+    reached: watch::Sender<TipPosition>,
+    /// Closes the thread's journal reader.
     closer: Mutex<TailCloser>,
 }
 
@@ -68,15 +66,15 @@ impl Drop for Tip {
     }
 }
 
-/// What a node has to find the tip that others use.
+/// A weak reference through which watchers share the current tip.
 #[derive(Clone, Default)]
 pub struct SharedTip(Arc<Mutex<Weak<Tip>>>);
 
 impl SharedTip {
-    /// The tip that there is, or a new one.
+    /// Returns the current tip, or starts a new one.
     ///
     /// # Errors
-    /// When the system has no room for a thread.
+    /// If the thread cannot be started.
     pub fn hold(&self, engine: &Engine) -> std::io::Result<Arc<Tip>> {
         let mut current = self.0.lock();
         if let Some(tip) = current.upgrade()
@@ -84,9 +82,9 @@ impl SharedTip {
         {
             return Ok(tip);
         }
-        let next = next_of(engine);
+        let next = first_unstable_index(engine);
         let tail = engine.tail(next);
-        let (reached, _) = watch::channel(Reached { before: next, ended: None });
+        let (reached, _) = watch::channel(TipPosition { before: next, ended: None });
         let tip = Arc::new(Tip { ring: Mutex::default(), reached, closer: Mutex::new(tail.closer()) });
         let (engine, weak) = (engine.clone(), Arc::downgrade(&tip));
         std::thread::Builder::new().name("watch-tip".to_owned()).spawn(move || follow(&engine, tail, &weak))?;
@@ -95,11 +93,11 @@ impl SharedTip {
     }
 }
 
-/// The first frame that may not stay, as far as is known: what is before it can be read from the journal at once.
-fn next_of(engine: &Engine) -> LogIndex {
+/// The first index that is not yet both applied and durable. Earlier frames can be read from the journal immediately.
+fn first_unstable_index(engine: &Engine) -> LogIndex {
     let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
-    let stays = index(engine.applied().log_id).min(index(engine.log_state().durable));
-    stays.map_or(LogIndex(0), LogIndex::next)
+    let stable = index(engine.applied().log_id).min(index(engine.log_state().durable));
+    stable.map_or(LogIndex(0), LogIndex::next)
 }
 
 fn follow(engine: &Engine, mut tail: JournalTail, tip: &Weak<Tip>) {
@@ -109,29 +107,31 @@ fn follow(engine: &Engine, mut tail: JournalTail, tip: &Weak<Tip>) {
         match next {
             Ok(Some(frame)) => match FrameChanges::decode(frame) {
                 Ok(changes) => tip.push(changes),
-                // It was applied, so it is a record: this is a defect of ours, and nothing may be passed over.
+                // An applied frame must decode, so this is a bug. Skipping the frame would lose changes.
                 Err(error) => return tip.fail(format!("a frame cannot be read as changes: {error}")),
             },
             Ok(None) => return tip.end(TipEnded::Closed),
-            Err(TailError::Storage(error)) => return tip.fail(format!("the journal yields nothing more: {error}")),
+            Err(TailError::Storage(error)) => {
+                return tip.fail(format!("the journal cannot be read any further: {error}"));
+            }
             Err(error) => {
-                debug!(%error, "watches go on behind what was seeded here");
-                tail = engine.tail(next_of(engine));
+                debug!(%error, "watches continue after the seeded state");
+                tail = engine.tail(first_unstable_index(engine));
                 *tip.closer.lock() = tail.closer();
-                tip.begin_anew(tail.position());
+                tip.reset(tail.position());
             }
         }
     }
 }
 
 impl Tip {
-    /// Tells of every move.
-    pub fn reached(&self) -> watch::Receiver<Reached> {
+    /// Subscribes to changes of the tip's position.
+    pub fn reached(&self) -> watch::Receiver<TipPosition> {
         self.reached.subscribe()
     }
 
-    /// What comes from this frame on, no more than `max_bytes` and at least one.
-    pub fn look(&self, next: LogIndex, max_bytes: usize) -> Look {
+    /// Looks up the frames from `next` on: at least one, and more until they total `max_bytes`.
+    pub fn lookup(&self, next: LogIndex, max_bytes: usize) -> RingLookup {
         let ring = self.ring.lock();
         let before = self.reached.borrow().before;
         let first = ring.frames.front().map(|frame| frame.frame().log_id().index);
@@ -140,15 +140,15 @@ impl Tip {
                 let from = usize::try_from(next.0 - first.0).unwrap_or(usize::MAX).min(ring.frames.len());
                 let mut bytes = 0;
                 let fits = |frame: &&Arc<FrameChanges>| {
-                    let room = bytes < max_bytes;
+                    let below_limit = bytes < max_bytes;
                     bytes += frame.frame().frame_bytes();
-                    room
+                    below_limit
                 };
                 let found: Vec<_> = ring.frames.range(from..).take_while(fits).cloned().collect();
-                if found.is_empty() { Look::ToCome } else { Look::Frames(found) }
+                if found.is_empty() { RingLookup::Pending } else { RingLookup::Frames(found) }
             }
-            _ if before <= next => Look::ToCome,
-            _ => Look::Older,
+            _ if before <= next => RingLookup::Pending,
+            _ => RingLookup::Older,
         }
     }
 
@@ -156,21 +156,21 @@ impl Tip {
         matches!(self.reached.borrow().ended, Some(TipEnded::Failed(_)))
     }
 
-    /// Adds the next frame.
+    /// Appends a frame and evicts the oldest frames beyond [`TIP_BYTES`].
     fn push(&self, changes: FrameChanges) {
         let next = changes.frame().log_id().index.next();
         let mut ring = self.ring.lock();
         ring.bytes += changes.frame().frame_bytes();
         ring.frames.push_back(Arc::new(changes));
         while ring.bytes > TIP_BYTES && ring.frames.len() > 1 {
-            let gone = ring.frames.pop_front().expect("there are two");
-            ring.bytes -= gone.frame().frame_bytes();
+            let evicted = ring.frames.pop_front().expect("the ring is not empty");
+            ring.bytes -= evicted.frame().frame_bytes();
         }
         drop(ring);
         self.reached.send_modify(|reached| reached.before = next);
     }
 
-    fn begin_anew(&self, next: LogIndex) {
+    fn reset(&self, next: LogIndex) {
         *self.ring.lock() = Ring::default();
         self.reached.send_modify(|reached| reached.before = next);
     }

@@ -1,8 +1,8 @@
-//! `calamus cluster recover`: a new cluster from what a lost majority has left, offline.
+//! `calamus cluster recover`: creates a new cluster offline from a surviving node after the majority is lost.
 //!
-//! Guided: without `--i-accept-loss` it only reads, and says what there is, what may be missing and what to type. All
-//! directories of survivors that can be reached from this machine are given at once; the one that has the most is taken.
-//! Those on other machines are looked at there, by the same command, and compared by their last log ids.
+//! Without `--i-accept-loss` the command only reads. It reports what survives, what may be missing and which command to
+//! run next. The operator passes all surviving directories on this machine, and the command picks the most complete
+//! one. For other machines, the operator runs the command there and compares the last log ids.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use std::sync::Arc;
 use calamus_engine::EngineOptions;
 use calamus_engine::backup::{RealSurroundings, RecoverReport, RestoreError, SurvivorReport, examine, recover};
 use calamus_engine::env::{Disk, RealDisk};
-use calamus_engine::ids::LogId;
 use calamus_replication::membership;
 use clap::Args;
 use serde_json::{Value, json};
@@ -18,21 +17,23 @@ use serde_json::{Value, json};
 use crate::cli::backup::bar::Bar;
 use crate::cli::backup::words::moment;
 use crate::cli::common::print;
-use crate::cli::{Exit, Failure, table};
+use crate::cli::table::{self, log_id_json, or_dash};
+use crate::cli::{Exit, Failure};
 use crate::startup::refill;
 
-/// Makes a new cluster of one node from the directory of one whose majority is lost for good. Its node must be stopped. Without
-/// --i-accept-loss it only says what there is, and what may be missing.
+/// Creates a new single-node cluster from a stopped node's directory after the majority is permanently lost.
 ///
-/// Others join the new cluster with new directories. No node of the old one may be started on its old directory again: it would
-/// not be let into the new cluster, but enough of them could go on as the old one, beside it.
+/// Without --i-accept-loss, only reports which data survives and which may be missing.
+///
+/// Other nodes join the new cluster with new directories. Never restart a node of the old cluster on its old directory.
+/// The new cluster would reject it, but enough such nodes could revive the old cluster alongside the new one.
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
-    /// The directory of a node that is left. Several times for several: the one with the most is taken.
+    /// The directory of a surviving node. Repeat the flag to compare several; the most complete one is used.
     #[arg(long, required = true, value_name = "DIR")]
     dir: Vec<PathBuf>,
-    /// Do it, by the id of the cluster that is given up: what nodes that are lost have acknowledged, and this directory does not
-    /// have, is lost.
+    /// Perform the recovery; confirm with the id of the old cluster. Acknowledged writes that exist only on the lost
+    /// nodes are lost.
     #[arg(long, value_name = "CLUSTER_ID")]
     i_accept_loss: Option<String>,
     /// Print JSON.
@@ -40,67 +41,54 @@ pub(super) struct RecoverArgs {
     json: bool,
 }
 
-/// A directory, and what it holds.
-struct Found<'a> {
+struct Survivor<'a> {
     directory: &'a Path,
     report: SurvivorReport,
 }
 
-/// Runs it.
 pub(super) fn run(args: &RecoverArgs) -> Result<Exit, Failure> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let mut found = Vec::new();
     for directory in &args.dir {
-        let report = examine(&disk, directory).map_err(|error| explain("cannot look at", directory, &error))?;
-        found.push(Found { directory, report });
+        let report = examine(&disk, directory).map_err(|error| explain("cannot examine", directory, &error))?;
+        found.push(Survivor { directory, report });
     }
     let chosen = choose(&found)?;
     let cluster = chosen.report.identity.cluster_id.to_string();
     match &args.i_accept_loss {
         None => show(args, &found, chosen),
-        Some(typed) if *typed == cluster => go_on(args, &disk, chosen),
+        Some(typed) if *typed == cluster => run_recovery(args, &disk, chosen),
         Some(typed) => Err(Failure::new(
             "nothing was done",
-            format!("--i-accept-loss says `{typed}`, and {} is of cluster {cluster}", chosen.directory.display()),
-            "run it without --i-accept-loss, and read what it says",
+            format!("--i-accept-loss is `{typed}`, but {} is in cluster {cluster}", chosen.directory.display()),
+            "run it without --i-accept-loss and read the report",
         )),
     }
 }
 
-/// The directory that has the most; all must be of one cluster.
-fn choose<'f>(found: &'f [Found<'_>]) -> Result<&'f Found<'f>, Failure> {
+/// Picks the most complete directory. All directories must belong to one cluster.
+fn choose<'f>(found: &'f [Survivor<'_>]) -> Result<&'f Survivor<'f>, Failure> {
     let first = found.first().expect("the flag is required");
-    for other in found {
-        let (one, two) = (&first.report.identity, &other.report.identity);
-        if one.cluster_id != two.cluster_id {
-            return Err(Failure::new(
-                "cannot choose between directories of two clusters",
-                format!(
-                    "{} is of cluster {}, and {} of cluster {}",
-                    first.directory.display(),
-                    one.cluster_id,
-                    other.directory.display(),
-                    two.cluster_id
-                ),
-                "name the directories of one cluster; one that was recovered already is of another than the rest",
-            ));
-        }
+    let cluster = |survivor: &Survivor<'_>| survivor.report.identity.cluster_id;
+    if let Some(other) = found.iter().find(|other| cluster(other) != cluster(first)) {
+        let describe = |it: &Survivor<'_>| format!("{} belongs to cluster {}", it.directory.display(), cluster(it));
+        return Err(Failure::new(
+            "cannot choose between directories of two clusters",
+            format!("{}, and {}", describe(first), describe(other)),
+            "pass directories of one cluster only; a directory that was already recovered belongs to a new cluster",
+        ));
     }
-    Ok(found.iter().rev().max_by_key(|found| found.report.rank()).expect("there is one"))
+    Ok(found.iter().rev().max_by_key(|found| found.report.rank()).expect("the flag is required"))
 }
 
 fn explain(what: &str, directory: &Path, error: &RestoreError) -> Failure {
     let next = match error {
         RestoreError::Locked(_) => "stop the node that runs there first",
-        RestoreError::Differs(_) => "look again without --i-accept-loss; `calamus check DIR` says what is damaged",
+        RestoreError::Differs(_) => "run again without --i-accept-loss; `calamus check DIR` says what is damaged",
         RestoreError::Open(_) => "check the path given to --dir; `calamus check DIR` says what is damaged",
-        _ => "look at the disk and the space of the directory; it is what it was before",
+        _ => "check the disk and its free space; the directory is unchanged",
     };
     Failure::new(format!("{what} {}", directory.display()), error, next)
-}
-
-fn at(log_id: Option<LogId>) -> String {
-    log_id.map_or_else(|| "-".to_owned(), |at| format!("{}.{}", at.term, at.index))
 }
 
 fn members(report: &SurvivorReport) -> Vec<String> {
@@ -110,8 +98,8 @@ fn members(report: &SurvivorReport) -> Vec<String> {
     })
 }
 
-/// What would be done, and what it would cost.
-fn show(args: &RecoverArgs, found: &[Found<'_>], chosen: &Found<'_>) -> Result<Exit, Failure> {
+/// Prints the recovery plan and the possible loss.
+fn show(args: &RecoverArgs, found: &[Survivor<'_>], chosen: &Survivor<'_>) -> Result<Exit, Failure> {
     let report = &chosen.report;
     let cluster = report.identity.cluster_id;
     if args.json {
@@ -120,57 +108,51 @@ fn show(args: &RecoverArgs, found: &[Found<'_>], chosen: &Found<'_>) -> Result<E
         return print(format!("{all}\n"), Exit::No);
     }
     let mut rows = table::new(&["directory", "node", "last log", "committed", "checkpoint", "txn", "newest txn of"]);
-    for Found { directory, report } in found {
+    for Survivor { directory, report } in found {
         rows.add_row([
             directory.display().to_string(),
             report.identity.name.clone(),
-            at(report.last),
-            report.committed.map_or_else(|| "-".to_owned(), |index| index.to_string()),
-            at(report.checkpointed),
+            or_dash(report.last),
+            or_dash(report.committed),
+            or_dash(report.checkpointed),
             report.last_txn.to_string(),
             moment(report.wall_time_micros),
         ]);
     }
-    let undecided = report.undecided_txns.map_or_else(
-        || "All transactions in it are known to be committed.".to_owned(),
-        |(first, last)| {
-            format!(
-                "Transactions {first} to {last} are in it, and not known to be committed: they become so, also where a client \
-                 was told that the outcome is unknown."
-            )
-        },
-    );
+    let undecided = match report.undecided_txns {
+        None => "All transactions in it are known to be committed.".to_owned(),
+        Some((first, last)) => format!(
+            "It holds transactions {first} to {last}, which are not known to be committed. Recovery commits them, \
+             even if a client saw an unknown outcome."
+        ),
+    };
+    let (voters, directory) = (members(report).join(", "), chosen.directory.display());
+    let (txn, time) = (report.last_txn, moment(report.wall_time_micros));
     let text = format!(
-        "cluster {cluster}, voters {}\n{rows}\n\n\
-         {} has the most, and would be the new cluster, under another id, on a new timeline.\n\
-         What may be missing: every transaction above {} that other nodes have acknowledged without this one, after about {}.\n\
+        "cluster {cluster}, voters {voters}\n{rows}\n\n\
+         {directory} has the most data. It would become the new cluster, with a new id and a new timeline.\n\
+         What may be missing: every transaction above {txn} that only other nodes acknowledged, after about {time}.\n\
          {undecided}\n\
-         Compare with the nodes that are left on other machines: the highest last log id (term first) has the most.\n\
-         Nothing was changed. If the others are lost for good, and never will be started on their old directories:\n\n  \
-         calamus cluster recover --dir {} --i-accept-loss {cluster}\n",
-        members(report).join(", "),
-        chosen.directory.display(),
-        report.last_txn,
-        moment(report.wall_time_micros),
-        chosen.directory.display(),
+         Compare with surviving nodes on other machines: the highest last log id (term first) has the most data.\n\
+         Nothing was changed. If the other nodes are permanently lost and will never restart on their old directories:\n\n  \
+         calamus cluster recover --dir {directory} --i-accept-loss {cluster}\n"
     );
     print(text, Exit::No)
 }
 
-fn json(found: &Found<'_>) -> Value {
+fn json(found: &Survivor<'_>) -> Value {
     let report = &found.report;
-    let position = |at: Option<LogId>| at.map(|at| json!({ "term": at.term.0, "index": at.index.0 }));
     json!({
         "directory": found.directory.display().to_string(), "name": report.identity.name,
-        "raft_id": format!("{:016x}", report.identity.raft_id.0), "last_log": position(report.last),
-        "committed_index": report.committed.map(|index| index.0), "checkpointed": position(report.checkpointed),
+        "raft_id": format!("{:016x}", report.identity.raft_id.0), "last_log": log_id_json(report.last),
+        "committed_index": report.committed.map(|index| index.0), "checkpointed": log_id_json(report.checkpointed),
         "last_txn": report.last_txn.0, "time": moment(report.wall_time_micros),
         "undecided_txns": report.undecided_txns.map(|(first, last)| json!([first.0, last.0])),
     })
 }
 
-fn go_on(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Found<'_>) -> Result<Exit, Failure> {
-    let Found { directory, report } = chosen;
+fn run_recovery(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Survivor<'_>) -> Result<Exit, Failure> {
+    let Survivor { directory, report } = chosen;
     let bar = Bar::new(!args.json);
     let recovered = recover(
         disk,
@@ -182,20 +164,15 @@ fn go_on(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Found<'_>) -> Result
         &mut |at| bar.show(at),
     );
     drop(bar);
-    let done = recovered.map_err(|error| explain("cannot make a new cluster of", directory, &error))?;
+    let done = recovered.map_err(|error| explain("cannot create a new cluster from", directory, &error))?;
     refill::abandon(&**disk, directory).map_err(|error| {
-        let what = format!(
-            "{} is a new cluster, and its file `first-start` or `setting-aside` is still there",
-            directory.display()
-        );
+        let what = format!("{} is recovered, but still holds `first-start` or `setting-aside`", directory.display());
         Failure::new(what, error, "remove that file before the node is started").with_exit(Exit::Unknown)
     })?;
-    // It is done, whether that can be told on stdout or not.
-    let text = if args.json { done_json(chosen, &done) } else { done_text(directory, &done) };
-    print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
+    super::print_result(&if args.json { done_json(chosen, &done) } else { done_text(directory, &done) })
 }
 
-fn done_json(chosen: &Found<'_>, done: &RecoverReport) -> String {
+fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
     let all = json!({
         "chosen": chosen.directory.display().to_string(), "directories": [json(chosen)],
         "recovered": { "name": done.identity.name, "cluster_id": done.identity.cluster_id.to_string(),
@@ -206,18 +183,11 @@ fn done_json(chosen: &Found<'_>, done: &RecoverReport) -> String {
 }
 
 fn done_text(directory: &Path, done: &RecoverReport) -> String {
-    let identity = &done.identity;
+    let (RecoverReport { identity, timeline, forked_from, before, .. }, directory) = (done, directory.display());
     format!(
-        "{} is cluster {} now, with {} alone; timeline {} (forked from {}, behind txn {})\n\
-         start it:          calamus serve --dir {}\n\
+        "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from {forked_from}, after txn {})\n\
+         start it:          calamus serve --dir {directory}\n\
          let others join:   remove their old directories, then calamus serve --dir DIR --name NAME --listen HOST:PORT --join {}\n",
-        directory.display(),
-        identity.cluster_id,
-        identity.name,
-        done.timeline,
-        done.forked_from,
-        done.before.last_txn,
-        directory.display(),
-        identity.advertise,
+        identity.cluster_id, identity.name, before.last_txn, identity.advertise,
     )
 }

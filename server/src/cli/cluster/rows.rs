@@ -1,4 +1,4 @@
-//! The rows of `calamus cluster status`: in 80 columns, or with everything.
+//! The narrow (80 columns) and wide tables of `calamus cluster status`.
 
 use std::iter;
 
@@ -7,17 +7,17 @@ use calamus_proto::v1::{Aim, NodeStatus, Role};
 use super::status::lag;
 use crate::cli::table::{self, position, role_word};
 
-/// How long a line of the narrow table may be, in characters.
+/// The maximum line length of the narrow table, in characters.
 const WIDTH: usize = 80;
-/// How long a state in a cell of the narrow table may be; longer ones are told below it.
-const STATE: usize = 19;
+/// The maximum length of a state in the narrow table. Longer states are printed below the table.
+const STATE_WIDTH: usize = 19;
 
-/// The columns of the narrow table. Where a line is too long, they are left out from the end on; the address is told below.
+/// The columns of the narrow table. Trailing columns are dropped until it fits; a dropped address is printed below it.
 const NARROW: [&str; 7] = ["node", "role", "state", "lag", "address", "free", "txn"];
 
-/// What a user wants to know first, in lines of at most 80 characters; below the table, what does not fit into it.
+/// Draws the narrow table, followed by the details that do not fit into it.
 pub(super) fn narrow(members: &[NodeStatus]) -> String {
-    let cells: Vec<_> = members.iter().map(|node| short(node, members)).collect();
+    let cells: Vec<_> = members.iter().map(|node| narrow_row(node, members)).collect();
     let draw = |columns: usize| {
         let mut rows = table::new(&NARROW[..columns]);
         for cells in &cells {
@@ -30,7 +30,7 @@ pub(super) fn narrow(members: &[NodeStatus]) -> String {
         .rev()
         .map(|columns| (columns, draw(columns)))
         .find(|(columns, text)| *columns == 4 || fits(text))
-        .expect("four columns are always taken");
+        .expect("four columns are always accepted");
     let mut text: String = text.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
     for node in members {
         if columns < 5 && !node.address.is_empty() {
@@ -48,15 +48,15 @@ pub(super) fn narrow(members: &[NodeStatus]) -> String {
     text
 }
 
-/// Breaks lines of more than 80 characters between words, and indents the rest.
+/// Wraps lines longer than [`WIDTH`] at word boundaries, and indents the continuation lines.
 pub(super) fn fold(text: &str) -> String {
     let mut folded = String::new();
     for mut line in text.lines() {
-        let mut room = WIDTH;
-        while let Some((end, _)) = line.char_indices().nth(room) {
+        let mut width = WIDTH;
+        while let Some((end, _)) = line.char_indices().nth(width) {
             let at = line[..end].rfind(' ').filter(|at| *at > 0).unwrap_or(end);
             folded.extend([&line[..at], "\n  "]);
-            (line, room) = (line[at..].trim_start(), WIDTH - 2);
+            (line, width) = (line[at..].trim_start(), WIDTH - 2);
         }
         folded.extend([line, "\n"]);
     }
@@ -64,27 +64,26 @@ pub(super) fn fold(text: &str) -> String {
 }
 
 /// The cells of [`NARROW`].
-fn short(node: &NodeStatus, members: &[NodeStatus]) -> [String; 7] {
-    let told = |text: String| if node.unreachable { "-".to_owned() } else { text };
+fn narrow_row(node: &NodeStatus, members: &[NodeStatus]) -> [String; 7] {
+    let if_reachable = |text: String| if node.unreachable { "-".to_owned() } else { text };
     [
         node.name.clone(),
         if node.unreachable { "?".to_owned() } else { role(node).to_owned() },
         if node.unreachable { "no answer".to_owned() } else { brief(&state(node)) },
-        lag(node, members).map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
+        table::or_dash(lag(node, members)),
         node.address.clone(),
-        told(free(node)),
-        told(node.applied_txn.to_string()),
+        if_reachable(free(node)),
+        if_reachable(node.applied_txn.to_string()),
     ]
 }
 
-/// What a node has free on its disk.
 fn free(node: &NodeStatus) -> String {
     table::bytes(node.free_disk_bytes)
 }
 
-/// A state that fits into a cell: its first words, up to where the reason begins.
+/// Shortens a state to fit a cell by dropping the reason that follows it.
 fn brief(state: &str) -> String {
-    let fits = |text: &str| text.chars().count() <= STATE;
+    let fits = |text: &str| text.chars().count() <= STATE_WIDTH;
     let first = state.split([':', ',']).next().unwrap_or(state);
     match (fits(state), fits(first)) {
         (true, _) => state.to_owned(),
@@ -97,7 +96,7 @@ fn state(node: &NodeStatus) -> String {
     if node.frozen { format!("{}, frozen", node.state) } else { node.state.clone() }
 }
 
-/// Everything that fits into a row of any length.
+/// Draws the table with all columns, followed by the errors of unreachable nodes.
 pub(super) fn wide(members: &[NodeStatus]) -> String {
     let mut rows = table::new(&[
         "node",
@@ -115,14 +114,14 @@ pub(super) fn wide(members: &[NodeStatus]) -> String {
         "disk",
     ]);
     for node in members {
-        rows.add_row(long(node, members));
+        rows.add_row(wide_row(node, members));
     }
     let silent = members.iter().filter(|node| node.unreachable);
     let silent = silent.map(|node| format!("{} does not answer: {}\n", node.name, node.state));
     iter::once(format!("{rows}\n")).chain(silent).collect()
 }
 
-fn long(node: &NodeStatus, members: &[NodeStatus]) -> Vec<String> {
+fn wide_row(node: &NodeStatus, members: &[NodeStatus]) -> Vec<String> {
     let name_and_address = [node.name.clone(), node.address.clone()];
     if node.unreachable {
         return name_and_address.into_iter().chain(["?".to_owned(), "no answer".to_owned()]).collect();
@@ -130,7 +129,7 @@ fn long(node: &NodeStatus, members: &[NodeStatus]) -> Vec<String> {
     let rest = [
         role(node).to_owned(),
         state(node),
-        lag(node, members).map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
+        table::or_dash(lag(node, members)),
         node.term.to_string(),
         position(node.last_log.as_ref()),
         position(node.applied.as_ref()),
@@ -143,7 +142,6 @@ fn long(node: &NodeStatus, members: &[NodeStatus]) -> Vec<String> {
     name_and_address.into_iter().chain(rest).collect()
 }
 
-/// What a member is, in words.
 fn role(node: &NodeStatus) -> &'static str {
     match (node.role(), node.aim()) {
         (Role::Learner, Aim::Observer) => "observer",
@@ -152,11 +150,11 @@ fn role(node: &NodeStatus) -> &'static str {
     }
 }
 
-/// How short of space a node is, and what it has.
+/// Formats the free space of a node, with its space level if that is not normal.
 fn disk(node: &NodeStatus) -> String {
     let free = format!("{} free", free(node));
     match node.space_level.as_str() {
-        // A node of an earlier version says nothing.
+        // Older versions report no level.
         "normal" | "" => free,
         level => format!("{level}, {free}"),
     }
@@ -206,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_into_a_cell_is_told_whole_below_the_table() {
+    fn long_states_are_printed_in_full_below_the_table() {
         let states = [
             "stopped: File too large (os error 27)",
             "seeding from n1, 3 MiB received",

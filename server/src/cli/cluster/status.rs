@@ -6,30 +6,30 @@ use calamus_proto::v1::{Aim, NodeStatus, Position, Quorum, Role, ScheduledBackup
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::{STATUS_LIMIT, nobody_there, rows};
+use super::{STATUS_TIMEOUT, rows, unreachable_advice};
 use crate::cli::common::{print, waits_for};
 use crate::cli::table::role_word;
 use crate::cli::{ClientArgs, Exit, Failure};
 use crate::peer::{self, clock};
 
-/// After how long the next endpoint is asked as well, if the ones before it have not answered.
+/// The delay before the next endpoint is also asked, while earlier endpoints have not responded.
 const STAGGER: Duration = Duration::from_millis(100);
 
-/// After how long a command says what it waits for.
-pub(super) const SAY_AFTER: Duration = Duration::from_millis(1500);
+/// The delay before a command reports what it is waiting for.
+pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 
-/// Asks the endpoints, and shows what the first one that answers says.
+/// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
     match ask(client).await {
         Ok(found) => show(client, found, wide),
         Err(error) => {
             client.tell(&json!({ "error": "unreachable", "message": error.message() }));
-            Err(Failure::new("cannot get the status of the cluster", error.message(), nobody_there(client)))
+            Err(Failure::new("cannot get the status of the cluster", error.message(), unreachable_advice(client)))
         }
     }
 }
 
-/// What the first endpoint that answers says. Any node that answers at all is good enough, so a hung one holds nothing up.
+/// Returns the first response from any endpoint, so that a hung node causes no delay.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
     if client.endpoints.is_empty() {
         return Err(Status::unavailable("there are no endpoints"));
@@ -37,42 +37,41 @@ pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
     let asked = client.endpoints.iter().zip(0..).map(|(endpoint, at)| {
         Box::pin(async move {
             tokio::time::sleep(STAGGER * at).await;
-            peer::status(endpoint.as_str(), true, STATUS_LIMIT).await
+            peer::status(endpoint.as_str(), true, STATUS_TIMEOUT).await
         })
     });
     let mut first = futures::future::select_ok(asked);
-    let answer = match tokio::time::timeout(SAY_AFTER, &mut first).await {
+    let answer = match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
         Ok(answer) => answer,
         Err(_) => {
-            waits_for("no node has answered yet", &nobody_there(client));
+            waits_for("no node has answered yet", &unreachable_advice(client));
             first.await
         }
     };
     answer.map(|(found, _)| found)
 }
 
-/// How many entries a node lacks of what the leader has; `None` where one of them does not say.
+/// The number of entries by which a node lags the leader; `None` if either is unreachable.
 pub(super) fn lag(node: &NodeStatus, members: &[NodeStatus]) -> Option<u64> {
     let leader = leader(members)?;
     (!node.unreachable).then(|| last_index(leader).saturating_sub(last_index(node)))
 }
 
-/// Who leads, if anybody who answers does: in the newest term.
+/// The leader with the highest term among the nodes that responded.
 pub(super) fn leader(members: &[NodeStatus]) -> Option<&NodeStatus> {
     members.iter().filter(|node| node.role() == Role::Leader).max_by_key(|node| node.term)
 }
 
-/// The index of the last entry that a node has; 0 for none.
+/// The index of a node's last log entry, or 0 if its log is empty.
 pub(super) fn last_index(node: &NodeStatus) -> u64 {
     node.last_log.as_ref().map_or(0, |at| at.index)
 }
 
-/// How many voters work: what the cluster tolerates is counted from them.
+/// The number of working voters, derived from the number of tolerated failures.
 fn working(quorum: &Quorum) -> i64 {
     i64::from(quorum.tolerates) + i64::from(quorum.voters / 2 + 1)
 }
 
-/// What the cluster tolerates, in a line.
 fn quorum_line(quorum: &Quorum) -> String {
     let mut voters = format!("{} of {} voters answer", quorum.answer, quorum.voters);
     if working(quorum) != i64::from(quorum.answer) {
@@ -97,8 +96,7 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
         });
         let all = json!({ "cluster_id": asked.cluster_id, "database_id": asked.database_id, "leader": asked.leader,
             "asked": asked.name, "quorum": quorum, "nodes": nodes, "backups": found.backups.iter().map(backup_json).collect::<Vec<_>>() });
-        let text = serde_json::to_string_pretty(&all).expect("a value is always JSON");
-        return print(format!("{text}\n"), Exit::Done);
+        return print(format!("{all:#}\n"), Exit::Done);
     }
     let mut text = match wide {
         true => format!("cluster {}, database {}\n{}", asked.cluster_id, asked.database_id, rows::wide(&members)),
@@ -106,14 +104,10 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
     };
     text += &found.quorum.as_ref().map(quorum_line).unwrap_or_default();
     for node in &members {
-        for damage in &node.damage {
-            text += &format!("{}: {damage}\n", node.name);
-        }
+        text.extend(node.damage.iter().map(|damage| format!("{}: {damage}\n", node.name)));
     }
     text += &clock_lines(&members);
-    for backup in &found.backups {
-        text += &backup_line(backup);
-    }
+    text.extend(found.backups.iter().map(backup_line));
     print(if wide { text } else { rows::fold(&text) }, Exit::Done)
 }
 
@@ -122,13 +116,13 @@ fn clock_lines(members: &[NodeStatus]) -> String {
     let clocks: Vec<u64> = members.iter().filter_map(|node| node.clock_micros).collect();
     let right = clock::majority(&clocks, clocks.len()).unwrap_or_else(clock::now_micros);
     let line = |node: &NodeStatus| {
-        let error = clock::error_in_words(node.clock_micros?, right)?;
+        let error = clock::describe_offset(node.clock_micros?, right)?;
         Some(format!("{}: its clock is {error}; check its time service\n", node.name))
     };
     members.iter().filter_map(line).collect()
 }
 
-/// Scheduled backups of one target, in a line.
+/// Summarizes the scheduled backups of one target.
 fn backup_line(backup: &ScheduledBackup) -> String {
     let mut line = match backup.age_seconds {
         Some(age) => format!("backups to {}: the newest {age} s ago, by {}", backup.target, backup.made_by),
@@ -138,7 +132,7 @@ fn backup_line(backup: &ScheduledBackup) -> String {
         None => format!("backups to {}: none yet", backup.target),
     };
     if !backup.running_on.is_empty() {
-        line += &format!("; {} makes one", backup.running_on);
+        line += &format!("; a backup is running on {}", backup.running_on);
     }
     if !backup.error.is_empty() {
         line += &format!("; the last attempt failed: {}", backup.error);
@@ -186,7 +180,7 @@ fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
     all
 }
 
-/// What a member is to be.
+/// The name of a member's intended role.
 pub(super) fn aim_word(aim: Aim) -> Option<&'static str> {
     match aim {
         Aim::Unspecified => None,
@@ -201,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_says_what_may_fail_or_is_missing() {
+    fn the_quorum_line_reports_tolerated_failures_or_missing_voters() {
         let line = |voters, answer, tolerates| quorum_line(&Quorum { voters, answer, tolerates });
         assert_eq!(line(5, 5, 2), "5 of 5 voters answer: tolerates 2 more failures\n");
         assert_eq!(line(3, 3, 1), "3 of 3 voters answer: tolerates 1 more failure\n");
@@ -212,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_lags_behind_the_leader_of_the_newest_term() {
+    fn lag_is_relative_to_the_leader_of_the_newest_term() {
         let at = |index| Some(Position { term: 1, index });
         let node = |role: Role, term, index| NodeStatus {
             role: role.into(),

@@ -1,4 +1,4 @@
-//! `calamus cluster wait`: until the cluster is as it should be.
+//! `calamus cluster wait`: polls the cluster status until a set of conditions holds.
 
 use std::time::Instant;
 
@@ -6,46 +6,49 @@ use calamus_proto::v1::{Role, StatusResponse};
 use clap::Args;
 use serde_json::json;
 
-use super::status::{SAY_AFTER, ask, last_index, leader};
-use super::{LOOK, Patience};
+use super::status::{NOTICE_DELAY, ask, last_index, leader};
+use super::{POLL_INTERVAL, WaitTime};
 use crate::cli::common::{print, waits_for};
 use crate::cli::{ClientArgs, Exit, Failure};
 
-/// What is waited for; all of it must hold at once.
-#[derive(Clone, Debug, Default, Args)]
-pub(super) struct Until {
-    /// A leader is known.
+/// The conditions to wait for. All must hold at the same time.
+#[derive(Clone, Debug, Default, PartialEq, Args)]
+pub(super) struct Conditions {
+    /// Wait until there is a leader.
     #[arg(long)]
     leader: bool,
-    /// All members answer and are ready.
+    /// Wait until all members are reachable and ready.
     #[arg(long)]
     ready: bool,
-    /// There are so many voters, and all of them answer.
+    /// Wait until there are exactly N voters and all are reachable.
     #[arg(long, value_name = "N")]
     voters: Option<usize>,
-    /// This node is a voter. Several times for several nodes.
+    /// Wait until this node is a voter. Can be repeated.
     #[arg(long, value_name = "NAME")]
     voter: Vec<String>,
-    /// This node has all that the leader had when the wait began. Several times for several nodes.
+    /// Wait until this node has every entry that the leader had when the wait began. Can be repeated.
     #[arg(long, value_name = "NAME")]
     caught_up: Vec<String>,
-    /// No member is called so. Several times for several nodes.
+    /// Wait until no member has this name. Can be repeated.
     #[arg(long, value_name = "NAME")]
     gone: Vec<String>,
 }
 
-impl Until {
-    /// What is waited for if nothing was said.
-    fn or_default(&self) -> Until {
-        let Until { leader, ready, voters, voter, caught_up, gone } = self;
-        let nothing =
-            !leader && !ready && voters.is_none() && [voter, caught_up, gone].iter().all(|names| names.is_empty());
-        if nothing { Until { leader: true, ready: true, ..Until::default() } } else { self.clone() }
+impl Conditions {
+    /// Returns the default conditions if none were given.
+    fn or_default(&self) -> Conditions {
+        if *self == Conditions::default() {
+            Conditions { leader: true, ready: true, ..Conditions::default() }
+        } else {
+            self.clone()
+        }
     }
 
-    /// What is not so yet, in words. `had` is what the leader had when it was first seen: its last index. While writes go on,
-    /// nobody ever has all that it has now.
-    fn missing(&self, found: &StatusResponse, had: &mut Option<u64>) -> Vec<String> {
+    /// Describes each unmet condition.
+    ///
+    /// `target` records the leader's last index when it is first seen. It stays fixed, because under constant writes a
+    /// follower never reaches the leader's current index.
+    fn missing(&self, found: &StatusResponse, target: &mut Option<u64>) -> Vec<String> {
         let members = &found.members;
         let called = |name: &String| members.iter().filter(|node| node.name == *name).collect::<Vec<_>>();
         let mut missing = Vec::new();
@@ -60,21 +63,21 @@ impl Until {
             let there = members.iter().filter(|node| node.voter);
             let (all, answer) = (there.clone().count(), there.filter(|node| !node.unreachable).count());
             if (all, answer) != (wanted, wanted) {
-                missing.push(format!("{all} voters, of whom {answer} answer, in place of {wanted}"));
+                missing.push(format!("{all} voters, {answer} reachable, {wanted} expected"));
             }
         }
         for name in &self.voter {
             let nodes = called(name);
-            // While one of two of the same name replaces the other, the new one does not vote yet.
+            // While a node replaces a member of the same name, the new node does not vote yet.
             if nodes.is_empty() || !nodes.iter().all(|node| node.voter) {
-                missing.push(format!("{name} is no voter"));
+                missing.push(format!("{name} is not a voter"));
             }
         }
-        *had = had.or_else(|| leader(members).map(last_index));
+        *target = target.or_else(|| leader(members).map(last_index));
         for name in &self.caught_up {
             match called(name)[..] {
                 [node] if node.unreachable => missing.push(format!("{name} does not answer")),
-                [node] => match had.map(|had| had.saturating_sub(last_index(node))) {
+                [node] => match target.map(|target| target.saturating_sub(last_index(node))) {
                     Some(0) => {}
                     Some(lag) => missing.push(format!("{name} lacks {lag} entries")),
                     None => missing.push("no leader answers".to_owned()),
@@ -88,36 +91,38 @@ impl Until {
     }
 }
 
-/// Waits. The exit code says whether it came so: 0, or 4.
+/// Waits until all conditions hold.
 ///
 /// # Errors
-/// When it did not, with what is missing.
-pub(super) async fn wait(client: &ClientArgs, until: &Until, patience: &Patience) -> Result<Exit, Failure> {
+/// [`Exit::No`] with the unmet conditions, on a timeout.
+pub(super) async fn wait(client: &ClientArgs, until: &Conditions, timeout: WaitTime) -> Result<Exit, Failure> {
     let until = until.or_default();
-    let end = Instant::now() + patience.limit();
-    let (mut had, mut said, mut say_at) = (None, Vec::new(), Instant::now() + SAY_AFTER);
+    let end = Instant::now() + timeout.limit;
+    let (mut target, mut reported, mut report_at) = (None, Vec::new(), Instant::now() + NOTICE_DELAY);
     loop {
         let missing = match ask(client).await {
-            Ok(found) => until.missing(&found, &mut had),
-            Err(error) => vec![format!("nobody answers: {}", error.message())],
+            Ok(found) => until.missing(&found, &mut target),
+            Err(error) => vec![format!("no node answers: {}", error.message())],
         };
         if missing.is_empty() {
-            let text =
-                if client.json { json!({ "met": true, "missing": [] }).to_string() } else { "it is so".to_owned() };
+            let text = if client.json {
+                json!({ "met": true, "missing": [] }).to_string()
+            } else {
+                "all conditions are met".to_owned()
+            };
             return print(format!("{text}\n"), Exit::Done);
         }
         if Instant::now() >= end {
             client.tell(&json!({ "met": false, "missing": missing }));
-            let what = format!("waited {} s in vain", patience.patience);
-            return Err(
-                Failure::new(what, missing.join("; "), "`calamus cluster status` shows more").with_exit(Exit::No)
-            );
+            let what = format!("timed out after {} s", timeout.limit.as_secs_f64());
+            let next = "`calamus cluster status` shows more";
+            return Err(Failure::new(what, missing.join("; "), next).with_exit(Exit::No));
         }
-        if Instant::now() >= say_at && missing != said {
+        if Instant::now() >= report_at && missing != reported {
             waits_for(missing.join("; "), "start the nodes that are down; `calamus cluster status` shows more");
-            (said, say_at) = (missing, Instant::now() + 4 * SAY_AFTER);
+            (reported, report_at) = (missing, Instant::now() + 4 * NOTICE_DELAY);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -139,32 +144,32 @@ mod tests {
         }
     }
 
-    fn met(until: &Until, members: &[NodeStatus]) -> bool {
+    fn met(until: &Conditions, members: &[NodeStatus]) -> bool {
         met_since(until, members, &mut None)
     }
 
-    fn met_since(until: &Until, members: &[NodeStatus], had: &mut Option<u64>) -> bool {
+    fn met_since(until: &Conditions, members: &[NodeStatus], target: &mut Option<u64>) -> bool {
         let found = StatusResponse { members: members.to_vec(), ..StatusResponse::default() };
-        until.or_default().missing(&found, had).is_empty()
+        until.or_default().missing(&found, target).is_empty()
     }
 
     #[test]
-    fn a_node_is_caught_up_with_what_there_was_and_not_with_what_still_comes() {
-        let until = Until { caught_up: vec!["n2".to_owned()], ..Until::default() };
+    fn caught_up_ignores_writes_after_the_wait_began() {
+        let until = Conditions { caught_up: vec!["n2".to_owned()], ..Conditions::default() };
         let at =
             |leader, follower| [node("n1", Role::Leader, true, leader), node("n2", Role::Follower, true, follower)];
-        let mut had = None;
-        assert!(!met_since(&until, &at(9, 5)[1..], &mut had), "nobody knows how much there is");
-        assert!(!met_since(&until, &at(9, 5), &mut had));
-        assert!(!met_since(&until, &at(20, 8), &mut had));
-        assert!(met_since(&until, &at(30, 9), &mut had), "writes go on meanwhile");
+        let mut target = None;
+        assert!(!met_since(&until, &at(9, 5)[1..], &mut target), "there is no target without a leader");
+        assert!(!met_since(&until, &at(9, 5), &mut target));
+        assert!(!met_since(&until, &at(20, 8), &mut target));
+        assert!(met_since(&until, &at(30, 9), &mut target), "later writes do not move the target");
         let mut silent = at(30, 9);
         silent[1].unreachable = true;
-        assert!(!met_since(&until, &silent, &mut had));
+        assert!(!met_since(&until, &silent, &mut target));
     }
 
     #[test]
-    fn each_condition_is_met_by_what_it_names_and_by_nothing_less() {
+    fn each_condition_is_met_only_by_a_matching_status() {
         let good = [
             node("n1", Role::Leader, true, 9),
             node("n2", Role::Follower, true, 9),
@@ -176,24 +181,24 @@ mod tests {
             members
         };
         let name = |name: &str| vec![name.to_owned()];
-        let default = Until::default();
+        let default = Conditions::default();
         assert!(met(&default, &good) && !met(&default, &silent(1)) && !met(&default, &good[1..]));
-        let leader = Until { leader: true, ..Until::default() };
+        let leader = Conditions { leader: true, ..Conditions::default() };
         assert!(met(&leader, &silent(1)) && !met(&leader, &good[1..]));
-        let voters = |voters| Until { voters: Some(voters), ..Until::default() };
+        let voters = |voters| Conditions { voters: Some(voters), ..Conditions::default() };
         assert!(
             met(&voters(2), &good)
                 && !met(&voters(3), &good)
                 && !met(&voters(1), &good)
                 && !met(&voters(2), &silent(1))
         );
-        let voter = |of: &str| Until { voter: name(of), ..Until::default() };
+        let voter = |of: &str| Conditions { voter: name(of), ..Conditions::default() };
         assert!(met(&voter("n2"), &good) && !met(&voter("n3"), &good) && !met(&voter("n4"), &good));
         let replaced = [good.to_vec(), vec![node("n2", Role::Learner, false, 9)]].concat();
         assert!(!met(&voter("n2"), &replaced), "its successor does not vote yet");
-        let caught_up = |of: &str| Until { caught_up: name(of), ..Until::default() };
+        let caught_up = |of: &str| Conditions { caught_up: name(of), ..Conditions::default() };
         assert!(met(&caught_up("n2"), &good) && !met(&caught_up("n3"), &good) && !met(&caught_up("n4"), &good));
-        let gone = |of: &str| Until { gone: name(of), ..Until::default() };
+        let gone = |of: &str| Conditions { gone: name(of), ..Conditions::default() };
         assert!(met(&gone("n4"), &good) && !met(&gone("n3"), &good));
     }
 }

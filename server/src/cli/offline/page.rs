@@ -1,56 +1,37 @@
 //! `calamus page DIR NUMBER`: one page of a stopped node's data file.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use calamus_engine::Engine;
-use calamus_engine::env::{Disk, RealDisk};
 use calamus_engine::ids::PageNumber;
 use calamus_engine::offline::{PageContent, PageReport, inspect_page};
 use calamus_engine::page::PageKind;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::cli::common::print;
+use super::{node_disk, open_advice, print_report};
 use crate::cli::{Exit, Failure};
 
-/// Keys are shown up to this length, in bytes.
+/// Longer keys are truncated in the output.
 const SHOWN_KEY_BYTES: usize = 32;
 
-/// Shows a page of a node's data file while the node is stopped: kind, checksum, cells. Changes nothing.
+/// Shows the kind, checksum and cells of one page in a stopped node's data file.
 #[derive(Debug, Args)]
 pub struct PageArgs {
     /// The directory of a node.
     dir: PathBuf,
-    /// The number of the page; its offset in the data file is 8192 times that.
+    /// The page number. A page starts at byte 8192 * NUMBER of the data file.
     number: u32,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs it.
 pub fn run(args: &PageArgs) -> Result<Exit, Failure> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let what = format!("cannot show page {} of {}", args.number, args.dir.display());
-    let next = "give the directory of a stopped node, the one with node.meta in it";
-    // Taking the lock of a directory that is not ours would leave a file in it.
-    match Engine::exists(&*disk, &args.dir) {
-        Ok(true) => {}
-        Ok(false) => return Err(Failure::new(what, "it holds no node.meta", next)),
-        Err(error) => return Err(Failure::new(what, error, next)),
-    }
-    let report = match inspect_page(&disk, &args.dir, PageNumber(args.number)) {
-        Ok(Some(report)) => report,
-        Ok(None) => return Err(Failure::new(what, "the data file ends before it", "give a smaller number")),
-        Err(error) => return Err(Failure::new(what, error, next)),
-    };
-    let text = if args.json {
-        format!("{}\n", serde_json::to_string_pretty(&to_json(&report)).expect("a value is always JSON"))
-    } else {
-        words(&report)
-    };
-    print(&text, if report.is_clean() { Exit::Done } else { Exit::No })
+    let report = inspect_page(&node_disk(&args.dir, &what)?, &args.dir, PageNumber(args.number))
+        .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?
+        .ok_or_else(|| Failure::new(&what, "the data file ends before it", "pass a smaller page number"))?;
+    print_report(if args.json { format!("{:#}", to_json(&report)) } else { to_text(&report) }, report.is_clean())
 }
 
 fn kind_word(kind: Option<PageKind>) -> &'static str {
@@ -65,21 +46,20 @@ fn kind_word(kind: Option<PageKind>) -> &'static str {
     }
 }
 
-/// A key as text, with what is not printable escaped, and cut short.
+/// Escapes and truncates a key for display.
 fn short(key: &[u8]) -> String {
     let shown = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
     if key.len() > SHOWN_KEY_BYTES { format!("{shown}... ({} bytes)", key.len()) } else { shown.to_string() }
 }
 
-fn words(report: &PageReport) -> String {
+fn to_text(report: &PageReport) -> String {
     let fits = if report.checksum == report.computed { "fits" } else { "DOES NOT FIT" };
     let mut lines = vec![
         format!("page {} at offset {}, {}", report.number, report.offset, kind_word(report.kind)),
         format!("checksum {:016x} {fits} (computed {:016x})", report.checksum, report.computed),
     ];
     if report.checkpoint_under_way {
-        lines
-            .push("a checkpoint was under way: the page may be a mixture, which the next start makes whole".to_owned());
+        lines.push("a checkpoint was interrupted: the page may be torn, and the next start repairs it".to_owned());
     }
     match &report.content {
         PageContent::Superblock(block) => {
@@ -101,7 +81,7 @@ fn words(report: &PageReport) -> String {
         PageContent::Opaque => {}
     }
     lines.extend(report.damage.iter().map(|what| format!("DAMAGE {what}")));
-    lines.join("\n") + "\n"
+    lines.join("\n")
 }
 
 fn to_json(report: &PageReport) -> Value {

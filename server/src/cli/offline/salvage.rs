@@ -1,53 +1,41 @@
-//! `calamus salvage DIR TO`: what can still be read of a damaged directory, in a new database.
+//! `calamus salvage DIR TO`: copies the readable data of a damaged directory into a new database.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use calamus_engine::TreeKind;
-use calamus_engine::env::{Disk, RealDisk};
 use calamus_engine::offline::{Lost, SalvageError, SalvageReport, salvage};
-use calamus_engine::verify::Progress;
 use clap::Args;
-use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::check::{must_be_a_node, next_for, progress_bar};
-use crate::cli::common::print;
+use super::{node_disk, open_advice, print_report, progress_bar};
+use crate::cli::data::bytes::to_hex;
 use crate::cli::{Exit, Failure, table};
 
-/// Copies what can still be read of a stopped node's directory into a new database that stands alone, and lists what
-/// cannot. Only reads DIR. Exit code 0: everything was copied; 4: all but what is listed; 1: nothing.
+/// Copies the readable data of a stopped node into a new standalone database, and lists the data that is lost.
+///
+/// Does not modify DIR. Exit code 0: everything was copied; 4: everything except the listed losses; 1: nothing.
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
     /// The directory of a node.
     dir: PathBuf,
-    /// Where to make the new database; it must not exist, or be empty.
+    /// The directory for the new database. It must be empty or not exist.
     to: PathBuf,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs it.
 pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let what = format!("cannot salvage {}", args.dir.display());
-    must_be_a_node(&*disk, &args.dir, &what)?;
+    let disk = node_disk(&args.dir, &what)?;
     let bad_path = |error: std::io::Error| Failure::new(&what, error, "check the paths, and their permissions");
     let (from, to) = (args.dir.canonicalize().map_err(bad_path)?, absolute(&args.to).map_err(bad_path)?);
-    let bar = progress_bar(!args.json);
-    let made = salvage(&disk, &from, &to, &mut |progress| show_progress(&bar, progress));
-    bar.finish_and_clear();
-    let report = made.map_err(|error| Failure::new(what, &error, next(&error)))?;
-    let text = if args.json {
-        format!("{}\n", serde_json::to_string_pretty(&to_json(&report)).expect("a value is always JSON"))
-    } else {
-        words(&report)
-    };
-    print(&text, if report.is_complete() { Exit::Done } else { Exit::No })
+    let report = salvage(&disk, &from, &to, &mut progress_bar(!args.json, "copying trees", "finding orphaned pages"))
+        .map_err(|error| Failure::new(what, &error, advice(&error)))?;
+    print_report(if args.json { format!("{:#}", to_json(&report)) } else { to_text(&report) }, report.is_complete())
 }
 
-/// The path without links on the way to it, so that it can be seen whether it lies within another.
+/// Resolves symbolic links in a path that may not exist yet, so that salvage can detect a target inside the source.
 fn absolute(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
@@ -56,34 +44,20 @@ fn absolute(path: &Path) -> std::io::Result<PathBuf> {
     }
 }
 
-fn next(error: &SalvageError) -> &'static str {
+fn advice(error: &SalvageError) -> &'static str {
     match error {
-        SalvageError::Open(error) => next_for(error),
+        SalvageError::Open(error) => open_advice(error),
         SalvageError::NoData => "restore a backup: there is nothing in this directory to copy",
         SalvageError::Write(_) | SalvageError::Storage(_) => {
-            "look at the disk and the space of the new directory; nothing of it was left"
+            "check the disk and free space of the new directory; the partial copy was removed"
         }
         SalvageError::NewIsDamaged(_) => "choose a directory on another disk",
         _ => "choose another directory for the result",
     }
 }
 
-fn show_progress(bar: &ProgressBar, progress: Progress) {
-    match progress {
-        Progress::Frames(_) => bar.set_message("reading the journal"),
-        Progress::Trees(copied) => bar.set_message(format!("copying trees ({copied} done)")),
-        Progress::Pages { done, total } => {
-            bar.set_message("looking for what no tree has");
-            bar.set_length(u64::from(total));
-            bar.set_position(u64::from(done));
-        }
-        _ => {}
-    }
-}
-
-fn words(report: &SalvageReport) -> String {
-    let at = report.state_at.map_or_else(|| "-".to_owned(), |at| at.to_string());
-    let mut lines = vec![format!("copied as of {at}, txn {}", report.txn_id)];
+fn to_text(report: &SalvageReport) -> String {
+    let mut lines = vec![format!("copied as of {}, txn {}", table::or_dash(report.state_at), report.txn_id)];
     let mut trees = table::new(&["tree", "entries", "values", "bytes"]);
     for (name, tree) in &report.trees {
         let (entries, values) = (tree.entries.to_string(), tree.values.to_string());
@@ -91,17 +65,17 @@ fn words(report: &SalvageReport) -> String {
     }
     lines.push(trees.to_string());
     if report.is_mixture {
-        lines.push("MIXTURE the pages are of more than one state: not all entries were there at the same time".into());
+        lines.push("MIXTURE the pages come from more than one state: not all entries existed at the same time".into());
     }
-    lines.extend(report.lost.iter().map(lost_words));
+    lines.extend(report.lost.iter().map(lost_line));
     if report.ownerless_value_pages > 0 {
         lines.push(format!("LOST {} pages of long values whose entries are lost", report.ownerless_value_pages));
     }
     lines.push(if report.is_complete() { "everything was copied" } else { "NOT everything was copied" }.to_owned());
-    lines.join("\n") + "\n"
+    lines.join("\n")
 }
 
-fn lost_words(lost: &Lost) -> String {
+fn lost_line(lost: &Lost) -> String {
     let mut line = format!("LOST {}", lost.tree.as_deref().unwrap_or("-"));
     let key = |key: &[u8]| format!("\"{}\"", key.escape_ascii());
     line += &lost.key.as_ref().map_or(String::new(), |of| format!(" key {}, values", key(of)));
@@ -121,9 +95,7 @@ fn lost_words(lost: &Lost) -> String {
 }
 
 fn to_json(report: &SalvageReport) -> Value {
-    let hex = |key: &Option<Vec<u8>>| {
-        key.as_ref().map(|key| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-    };
+    let hex = |key: &Option<Vec<u8>>| key.as_deref().map(to_hex);
     let lost = |lost: &Lost| {
         json!({
             "tree": lost.tree, "key": hex(&lost.key), "from": hex(&lost.from), "to": hex(&lost.to),
@@ -136,7 +108,7 @@ fn to_json(report: &SalvageReport) -> Value {
     });
     json!({
         "complete": report.is_complete(), "mixture": report.is_mixture, "txn_id": report.txn_id.0,
-        "state_at": report.state_at.map(|at| json!({ "term": at.term.0, "index": at.index.0 })),
+        "state_at": table::log_id_json(report.state_at),
         "trees": trees.collect::<Vec<_>>(), "lost": report.lost.iter().map(lost).collect::<Vec<_>>(),
         "ownerless_value_pages": report.ownerless_value_pages,
     })

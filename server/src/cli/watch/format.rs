@@ -1,4 +1,4 @@
-//! A transaction as text for people, a line a change, or as one line of JSON.
+//! Formats a watched transaction as text (one line per change) or as one line of JSON.
 
 use std::fmt::Write;
 
@@ -29,11 +29,13 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool) -> String {
             Some(Kind::TreeDropped(_)) => "drop tree".to_owned(),
             Some(Kind::TreeRenamed(renamed)) => format!("rename tree\t{}", renamed.new_name),
             Some(Kind::ValueAdded(added)) => format!("add value\t{}\t{}", show(&added.key), show(&added.value)),
-            Some(Kind::ValueRemoved(gone)) => format!("remove value\t{}\t{}", show(&gone.key), show(&gone.value)),
-            Some(Kind::ValuesRemoved(gone)) => format!("remove values\t{}\t{}", show(&gone.key), bounds(&gone.range)),
+            Some(Kind::ValueRemoved(value)) => format!("remove value\t{}\t{}", show(&value.key), show(&value.value)),
+            Some(Kind::ValuesRemoved(value)) => {
+                format!("remove values\t{}\t{}", show(&value.key), bounds(&value.range))
+            }
             None => "a change that this version does not know".to_owned(),
         };
-        writeln!(text, "{}\t{tree}\t{what}", txn.txn_id).expect("a string takes all");
+        writeln!(text, "{}\t{tree}\t{what}", txn.txn_id).expect("writing to a string cannot fail");
     }
     text
 }
@@ -71,10 +73,10 @@ fn object(tree: &str, change: &WatchChange, hex: bool) -> Value {
             object.insert("new_name".to_owned(), renamed.new_name.clone().into());
         }
         Some(Kind::ValueAdded(added)) => set("add_value", &[("key", &added.key), ("value", &added.value)]),
-        Some(Kind::ValueRemoved(gone)) => set("remove_value", &[("key", &gone.key), ("value", &gone.value)]),
-        Some(Kind::ValuesRemoved(gone)) => {
-            set("remove_values", &[("key", &gone.key)]);
-            set_bounds(&mut object, &gone.range, hex);
+        Some(Kind::ValueRemoved(value)) => set("remove_value", &[("key", &value.key), ("value", &value.value)]),
+        Some(Kind::ValuesRemoved(value)) => {
+            set("remove_values", &[("key", &value.key)]);
+            set_bounds(&mut object, &value.range, hex);
         }
         None => set("unknown", &[]),
     }

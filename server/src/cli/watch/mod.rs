@@ -1,4 +1,4 @@
-//! `calamus watch TREE`
+//! `calamus watch TREE`: prints committed changes.
 
 mod format;
 mod position_file;
@@ -14,37 +14,38 @@ use super::common::{say_if_not_there_yet, stdout_failed};
 use super::data::bytes;
 use super::{ClientArgs, Exit, Failure, block_on};
 
-/// Print committed changes of a tree as they come.
+/// Prints the changes of a tree as they are committed.
 #[derive(Debug, Args)]
 pub struct WatchArgs {
-    /// The tree, by name.
+    /// The name of the tree.
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     tree: Option<String>,
-    /// All trees.
+    /// Watch all trees.
     #[arg(long)]
     all: bool,
-    /// With --all, also the system's trees ($...).
+    /// With --all, include the system trees ($...).
     #[arg(long, requires = "all")]
     system: bool,
-    /// Only keys that begin with this.
+    /// Watch only keys with this prefix.
     #[arg(long, allow_hyphen_values = true)]
     prefix: Option<String>,
-    /// What follows this txn id. Without a start: what is committed from now on.
+    /// Start after this txn id. By default the watch starts with the next commit.
     #[arg(long, value_name = "N", conflicts_with = "from_oldest")]
     from_txn: Option<u64>,
-    /// Everything that the node's journal still holds.
+    /// Start at the oldest transaction in the node's journal.
     #[arg(long)]
     from_oldest: bool,
-    /// Keep the position in this file: where the watch begins, and after each printed transaction. Go on there when the file is there.
+    /// Save the position to this file at the start and after each printed transaction. If the file exists, resume from
+    /// it.
     #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
-    /// Leave the values out.
+    /// Omit the values.
     #[arg(long)]
     keys_only: bool,
-    /// End after so many transactions.
+    /// Exit after N transactions.
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// Keys and values, and the prefix, are hex digits.
+    /// Use hex for keys, values and the prefix.
     #[arg(long)]
     hex: bool,
     /// How long nodes may be unreachable, in seconds, before the command gives up.
@@ -54,10 +55,6 @@ pub struct WatchArgs {
     client: ClientArgs,
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// With the exit code to end with.
 pub fn run(args: &WatchArgs) -> Result<Exit, Failure> {
     block_on(watch(args))
 }
@@ -78,15 +75,10 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         include_system: args.system,
         heartbeat: Duration::from_secs(1),
     };
-    let after = match &options.from {
-        WatchFrom::After(position) => Some(position.txn_id),
-        _ => None,
-    };
     let client = connect(args).await?;
-    if let Some(txn_id) = after {
-        let advice =
-            "nothing is shown before it; to see what is committed from now on, leave out --from-txn and --position";
-        tokio::spawn(say_if_not_there_yet(client.clone(), txn_id, advice));
+    if let WatchFrom::After(position) = &options.from {
+        let advice = "nothing is shown before it; to start with the next commit, omit --from-txn and --position";
+        tokio::spawn(say_if_not_there_yet(client.clone(), position.txn_id, advice));
     }
     let mut watch = client.watch(args.tree.clone().unwrap_or_default(), options);
     let mut saved = None;
@@ -99,14 +91,14 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
             };
             match print(&text) {
                 Ok(()) => {}
-                // Nobody reads on. What was not read is not saved.
+                // The reader has closed the pipe. Do not save the position of the unread transaction.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(Exit::Done),
                 Err(error) => return Err(stdout_failed(&error)),
             }
             left = left.map(|left| left - 1);
         }
-        // Also where the watch begins, before anything comes, and what was passed over since: else a run that is ended before
-        // its first line would begin anew at a later place.
+        // Also save the start position and progress without changes. Otherwise a run that stops before its first line
+        // would restart at a later position and miss changes.
         if let (Some(path), Some(position)) = (&args.position, watch.position())
             && saved.as_ref() != Some(position)
         {
@@ -135,9 +127,7 @@ fn failed(error: &WatchError) -> Failure {
             (Exit::No, "scan the tree, and watch with --from-txn from its read point; or --from-oldest")
         }
         WatchError::OtherTimeline { .. } => (Exit::No, "the database was restored: see docs/operations/watch.md"),
-        WatchError::Unavailable(_) => {
-            (Exit::Failed, "look at `calamus cluster status`; run it again with --position to go on")
-        }
+        WatchError::Unavailable(_) => (Exit::Failed, "check `calamus cluster status`, then resume with --position"),
         _ => (Exit::Failed, ""),
     };
     Failure::new("the watch ended", error, next).with_exit(exit)
