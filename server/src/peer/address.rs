@@ -53,17 +53,14 @@ async fn announce_changes(node: &Node) -> Infallible {
         if node.own_entry().is_some_and(|entry| entry.address != node.engine().identity().advertise) {
             // An unspecified aim keeps the member's current role.
             let request = peer::add_request(node, Aim::Unspecified, false);
-            match announce(node, &request).await {
-                Ok(()) if rounds == 0 => info!(address = request.address, "announced the new address to the cluster"),
-                Ok(()) => {}
-                Err(why) if rounds % WARN_EVERY == WARN_FIRST => {
-                    warn!(why, address = request.address, "cannot announce the new address yet; retrying");
-                }
-                Err(_) => {}
+            if let Err(why) = announce(node, &request).await
+                && rounds % WARN_EVERY == WARN_FIRST
+            {
+                warn!(why, address = request.address, "cannot announce the new address yet; retrying");
             }
             rounds += 1;
-        } else {
-            rounds = 0;
+        } else if std::mem::take(&mut rounds) > 0 && node.own_entry().is_some() {
+            info!(address = node.engine().identity().advertise, "announced the new address to the cluster");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
