@@ -3,13 +3,12 @@
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::{BLOCK_BYTES, CrashChoice, Disk, DiskFile, LosingDisk, OpenMode, RealDisk, SimDisk, create_dir_durable};
+use crate::{BLOCK_BYTES, CrashChoice, Disk, DiskFile, LosingDisk, OpenMode, RealDisk, SimDisk, create_dir_durable};
 
 #[derive(Clone, Debug)]
 enum Step {

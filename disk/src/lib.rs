@@ -8,23 +8,19 @@
 //!
 //! The disks for tests are not covered by [what is promised](crate#what-is-stable).
 
-mod behind;
-mod counting;
-mod direct;
 pub mod error;
 mod fail_points;
 mod file_system;
 pub mod ids;
-mod in_front;
 pub mod le;
-mod losing;
 mod map_fault;
-mod overlay;
+mod mmap;
 mod rate;
-mod raw;
 mod real;
+#[cfg(feature = "sim")]
 pub mod sim;
-mod whole;
+mod wrapper;
+mod write_behind;
 
 #[cfg(test)]
 mod disks_test;
@@ -36,16 +32,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::StorageError;
-pub use crate::raw::FileMap;
-pub use behind::WriteBehind;
-pub use counting::{Count, CountingDisk, DiskCounts, FileClass};
+
 pub use fail_points::FailPoints;
 pub use file_system::{belongs_to_file_system, file_system_limits};
-pub use in_front::{DiskInFront, FileInFront};
-pub use losing::LosingDisk;
+pub use mmap::FileMap;
 pub use rate::RateLimiter;
 pub use real::RealDisk;
-pub use sim::{CrashChoice, Fault, SimDisk, Trouble};
+#[cfg(feature = "sim")]
+pub use sim::{Count, CountingDisk, CrashChoice, DiskCounts, Fault, FileClass, LosingDisk, SimDisk, Trouble};
+pub use wrapper::{DiskInFront, FileInFront};
+pub use write_behind::WriteBehind;
 
 /// The block that a disk, or the page cache, writes as one, in bytes. Only a sector of it is sure to be written whole.
 pub const BLOCK_BYTES: u64 = 4096;

@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use super::*;
-use crate::raw::FileMap;
+use crate::mmap::FileMap;
 
 #[test]
 fn a_fault_in_a_data_file_is_reported_and_any_other_is_passed_on() {

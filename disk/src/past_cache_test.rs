@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
-use super::{BLOCK_BYTES, CountingDisk, Disk, OpenMode, RealDisk};
+use crate::{BLOCK_BYTES, CountingDisk, Disk, OpenMode, RealDisk};
 
 /// A file that was opened to be read is not written past the page cache either, and neither is another one that has its
 /// name by now. Longer writes than one call takes are whole, and each counts once.

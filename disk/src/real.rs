@@ -2,20 +2,37 @@
 //!
 //! A file opened to be read is opened read-only: no code path can write through it. A write that the kernel takes in
 //! pieces is carried on until all of it is taken, so that callers see one positioned write.
+//!
+//! Writes that go past the page cache (`O_DIRECT`), for a log that is synced after each write, and reads that do, for
+//! whoever wants to know what the disk holds.
+//!
+//! A write through the page cache makes pages dirty, and the sync then looks for them, locks them, writes them and waits.
+//! Past the cache the write itself is the disk's work, and the sync only flushes. With three writers on one machine, 1 MiB
+//! and its sync took 0.6 ms so and 1.5 ms through the cache; 4 KiB 74 to 129 us so and 126 to 137 us through it.
+//!
+//! The kernel wants offset, length and memory to be aligned, so the bytes are copied once into a buffer that is. Files
+//! stay coherent for those who read them through the page cache: the kernel drops what it holds of the range.
+//! File systems that have no such writes refuse them, at opening or at the first write: then nothing is lost but speed.
+//!
+//! Reads and writes as callers of the door see them, whole, over calls that take as much as they like.
+//!
+//! A kernel may read or write less than it was asked to, or be interrupted before it did anything. The door's contract
+//! says otherwise ([`super::DiskFile`]), so that no caller needs a loop of its own; these are the loops, for every door
+//! that ends in such calls.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, IoSlice};
-use std::os::unix::fs::FileExt;
+use std::io::{self, Error, ErrorKind, IoSlice};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::{Errno, retry_on_intr};
 
-use super::direct::{self, DirectFile};
-use super::whole;
 use crate::error::StorageError;
-use crate::{Disk, DiskFile, FileMap, OpenMode, write_in_folios};
+use crate::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode, write_in_folios};
 
 /// How many parts one `pwritev` takes (Linux' `IOV_MAX`).
 const PARTS_PER_WRITE: usize = 1024;
@@ -219,16 +236,15 @@ impl DiskFile for RealFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        whole::read(buffer, offset, |buffer, offset| self.file.read_at(buffer, offset))
+        read_fully(buffer, offset, |buffer, offset| self.file.read_at(buffer, offset))
             .map_err(|(at, error)| self.failed(at, "read", &error))
     }
 
     /// The name may belong to another file by now (a recycled segment, a new generation): then this one is read as usual.
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        let open = || direct::open_to_read(&self.path).filter(|file| same_file(file, &self.file));
+        let open = || open_direct_reader(&self.path).filter(|file| same_file(file, &self.file));
         if let Some(file) = self.past_cache.get_or_init(open)
-            && let Some(got) =
-                direct::read_at(file, buffer, offset).map_err(|error| self.failed(offset, "read", &error))?
+            && let Some(got) = read_direct(file, buffer, offset).map_err(|error| self.failed(offset, "read", &error))?
         {
             return Ok(got);
         }
@@ -245,7 +261,7 @@ impl DiskFile for RealFile {
             let parts = &parts[..parts.len().min(PARTS_PER_WRITE)];
             rustix::io::pwritev(&self.file, parts, offset).map_err(io::Error::from)
         };
-        whole::write(parts, offset, some).map_err(|(at, error)| self.failed(at, "write", &error))
+        write_fully(parts, offset, some).map_err(|(at, error)| self.failed(at, "write", &error))
     }
 
     /// The name may belong to another file by now, as for reads. A file that was opened to be read is not opened again to
@@ -359,41 +375,157 @@ fn map_what_can_be_had<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// What is written by one call at most; larger writes are written in several.
+const CALL_BYTES: usize = 2 << 20;
+const BLOCK: usize = BLOCK_BYTES as usize;
 
-    /// What a file system without holes says, given to the code that hears it.
-    #[test]
-    fn where_no_hole_can_be_punched_zeros_are_written() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("file");
-        for error in [Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM] {
-            let bytes: Vec<u8> = (0..9 << 20).map(|at| (at % 251) as u8 + 1).collect();
-            std::fs::write(&path, &bytes).expect("written");
-            let file = RealDisk::open_file(&path, OpenMode::Write).expect("open");
-            file.write_unless_punched(8192, 5 << 20, Err(error)).expect("zeros instead");
-            file.write_unless_punched((9 << 20) - 100, 1 << 20, Err(error)).expect("zeros instead");
-            let mut expected = bytes;
-            expected[8192..8192 + (5 << 20)].fill(0);
-            expected[(9 << 20) - 100..].fill(0);
-            assert!(std::fs::read(&path).expect("readable") == expected, "{error}: and no byte longer");
+/// A second handle of a file.
+struct DirectFile {
+    file: File,
+    buffer: Mutex<Vec<u8>>,
+    refused: AtomicBool,
+}
+
+/// Opens a file past the page cache; `None` where the file system cannot.
+fn open_direct(options: &mut OpenOptions, path: &Path) -> Option<File> {
+    let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
+    options.custom_flags(flags).open(path).ok()
+}
+
+/// Reads as much of `buffer` as the file has from `offset`, which is a multiple of the block. The kernel writes what is
+/// dirty of the range first. `None` where the file cannot be read so.
+fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
+    let mut memory = vec![0; buffer.len().next_multiple_of(BLOCK) + BLOCK];
+    let start = memory.as_ptr().align_offset(BLOCK);
+    let length = memory.len() - BLOCK;
+    let aligned = &mut memory[start..start + length];
+    let mut got = 0;
+    while got < length {
+        match file.read_at(&mut aligned[got..], offset + got as u64) {
+            Ok(0) => break,
+            Ok(more) => got += more,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            // Another alignment is wanted, or the file ended within a block and the rest of it is asked for.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && got == 0 => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => break,
+            Err(error) => return Err(error),
         }
-        let file = RealDisk::open_file(&path, OpenMode::Write).expect("open");
-        file.write_unless_punched(0, 100, Err(Errno::IO)).expect_err("a disk that fails is no such file system");
+    }
+    let got = got.min(buffer.len());
+    buffer[..got].copy_from_slice(&aligned[..got]);
+    Ok(Some(got))
+}
+
+/// A handle to read so.
+fn open_direct_reader(path: &Path) -> Option<File> {
+    open_direct(OpenOptions::new().read(true), path)
+}
+
+impl DirectFile {
+    /// `None` where the file system has no such writes.
+    fn open(path: &Path) -> Option<Self> {
+        let file = open_direct(OpenOptions::new().write(true), path)?;
+        Some(Self { file, buffer: Mutex::default(), refused: AtomicBool::new(false) })
     }
 
-    #[test]
-    fn a_map_leaves_half_of_the_addresses_that_can_be_had() {
-        let had = |limit: u64, kind: io::ErrorKind| {
-            map_what_can_be_had(1 << 40, |length| if length <= limit { Ok(length) } else { Err(kind.into()) })
-        };
-        assert_eq!(had(1 << 40, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 40));
-        assert_eq!(had(500_000_000 << 10, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 37));
-        assert_eq!(had(3 << 30, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 30));
-        assert_eq!(had(1 << 30, io::ErrorKind::OutOfMemory).expect("no failure"), None);
-        had(0, io::ErrorKind::PermissionDenied).expect_err("another matter");
-        let none = map_what_can_be_had(1 << 40, |_| Err::<(), _>(Errno::NODEV.into()));
-        assert_eq!(none.expect("no failure"), None);
+    /// The handle.
+    fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Writes all of `parts` from `offset`. `false` where it cannot be written so: nothing of it counts then, and it
+    /// is to be written otherwise.
+    fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<bool> {
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        let aligned = offset.is_multiple_of(BLOCK_BYTES) && length.is_multiple_of(BLOCK);
+        if !aligned || self.refused.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let mut buffer = self.buffer.lock();
+        let room = length.min(CALL_BYTES);
+        if buffer.len() < room + BLOCK {
+            buffer.resize(room + BLOCK, 0);
+        }
+        let start = buffer.as_ptr().align_offset(BLOCK);
+        let bytes = &mut buffer[start..start + room];
+        let (mut filled, mut offset) = (0, offset);
+        for part in parts {
+            let mut rest = &part[..];
+            while !rest.is_empty() {
+                let (now, later) = rest.split_at(rest.len().min(room - filled));
+                bytes[filled..filled + now.len()].copy_from_slice(now);
+                (filled, rest) = (filled + now.len(), later);
+                if filled == room {
+                    if !self.write(&bytes[..filled], offset)? {
+                        return Ok(false);
+                    }
+                    (offset, filled) = (offset + filled as u64, 0);
+                }
+            }
+        }
+        Ok(filled == 0 || self.write(&bytes[..filled], offset)?)
+    }
+
+    /// One call; `false` where this file cannot be written so.
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
+        match self.file.write_all_at(bytes, offset) {
+            Ok(()) => Ok(true),
+            // This device wants another alignment, or the file system only let itself be opened so.
+            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
+                self.refused.store(true, Ordering::Relaxed);
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 }
+
+/// Fills `buffer` from `offset` on, as far as the file goes; returns how much. `some` reads a part of it, and 0 bytes
+/// at the end of the file only. An error comes with the place where it happened.
+pub(super) fn read_fully(
+    buffer: &mut [u8],
+    offset: u64,
+    mut some: impl FnMut(&mut [u8], u64) -> Result<usize, Error>,
+) -> Result<usize, (u64, Error)> {
+    let mut done = 0;
+    while done < buffer.len() {
+        let at = offset + done as u64;
+        match some(&mut buffer[done..], at) {
+            Ok(0) => break,
+            Ok(got) => done += got,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err((at, error)),
+        }
+    }
+    Ok(done)
+}
+
+/// Writes all of `parts` from `offset` on. `some` writes a part of it; that it writes nothing is an error. An error
+/// comes with the place where it happened: what is before it was written.
+pub(super) fn write_fully(
+    parts: &[IoSlice<'_>],
+    offset: u64,
+    mut some: impl FnMut(&[IoSlice<'_>], u64) -> Result<usize, Error>,
+) -> Result<(), (u64, Error)> {
+    let mut parts = parts.to_vec();
+    let mut rest = &mut parts[..];
+    let mut at = offset;
+    // Drops leading empty parts, so that a write of 0 bytes below means trouble.
+    IoSlice::advance_slices(&mut rest, 0);
+    while !rest.is_empty() {
+        match some(rest, at) {
+            Ok(0) => return Err((at, ErrorKind::WriteZero.into())),
+            Ok(taken) => {
+                IoSlice::advance_slices(&mut rest, taken);
+                at += taken as u64;
+            }
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err((at, error)),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "real_test.rs"]
+mod real_test;

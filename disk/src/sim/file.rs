@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use parking_lot::MutexGuard;
 
-use super::Shared;
-use super::inode::Inode;
-use super::trouble::{Call, Fault};
-use super::world::{World, failed};
 use crate::error::StorageError;
-use crate::{DiskFile, FileMap, whole};
+use crate::real::{read_fully, write_fully};
+use crate::sim::Shared;
+use crate::sim::faults::{Call, Fault};
+use crate::sim::inode::Inode;
+use crate::sim::state::{World, failed};
+use crate::{DiskFile, FileMap};
 
 pub(super) struct SimFile {
     pub shared: Arc<Shared>,
@@ -132,7 +133,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        whole::read(buffer, offset, |buffer, offset| self.read_some(buffer, offset))
+        read_fully(buffer, offset, |buffer, offset| self.read_some(buffer, offset))
             .map_err(|(at, error)| StorageError::io(&self.path, at, "read", &error))
     }
 
@@ -140,7 +141,7 @@ impl DiskFile for SimFile {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         self.place(offset.saturating_add(length as u64))?;
         self.may_write()?;
-        whole::write(parts, offset, |parts, offset| self.write_some(parts, offset))
+        write_fully(parts, offset, |parts, offset| self.write_some(parts, offset))
             .map_err(|(at, error)| StorageError::io(&self.path, at, "write", &error))
     }
 

@@ -33,13 +33,12 @@
 //! | stale blocks, misdirected writes | [`Fault::LostWrite`], [`Fault::MisdirectedWrite`]: acknowledged all the same |
 //! | a call that hangs | [`SimDisk::stall`], until it is let go |
 
-mod chance;
-mod content;
-mod crash;
+mod counting;
+mod faults;
 mod file;
 mod inode;
-mod trouble;
-mod world;
+mod losing;
+mod state;
 
 #[cfg(test)]
 mod sim_test;
@@ -49,11 +48,14 @@ use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use self::file::SimFile;
-pub use self::trouble::{Call, Fault, Trouble};
-use self::world::{Node, World};
 use crate::error::StorageError;
+use crate::sim::file::SimFile;
+use crate::sim::state::{Node, World};
 use crate::{Disk, DiskFile, OpenMode};
+
+pub use counting::{Count, CountingDisk, DiskCounts, FileClass};
+pub use faults::{Call, Fault, Trouble};
+pub use losing::LosingDisk;
 
 /// What a power cut leaves of what was not synced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -283,7 +285,7 @@ impl Disk for SimDisk {
         let world = self.shared.world.lock();
         world.powered(path)?;
         if world.names.get(path) != Some(&Node::Directory) {
-            return Err(world::failed(path, "list", std::io::ErrorKind::NotFound));
+            return Err(state::failed(path, "list", std::io::ErrorKind::NotFound));
         }
         let inside = world.names.keys().filter(|name| name.parent() == Some(path));
         let names = inside.filter_map(|name| name.file_name()?.to_str().map(String::from));

@@ -2,7 +2,7 @@
 
 use calamus_disk::{CrashChoice, SimDisk};
 
-use super::rig_test::{Op, Rig};
+use crate::journal::rig_test::{Op, Rig};
 
 /// A life with everything in it: groups of several frames and of one, segments begun, left, cut away, purged, recycled;
 /// cuts within a group, at its start, at a segment's start, of everything; attests; jobs that wait together.

@@ -9,11 +9,11 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
-use super::format::{SEGMENT_HEADER_BYTES, segment_path};
-use super::frame::{FRAME_HEADER_BYTES, Frame, FrameKind, Payload};
-use super::group::{GroupBlock, GroupKind};
-use super::journal_test::{EMPTY, done, end_of, frames_after, small};
-use super::{Journal, JournalMode, LogEnd, Scan, inspect};
+use crate::journal::format::{
+    FRAME_HEADER_BYTES, Frame, FrameKind, GroupBlock, GroupKind, Payload, SEGMENT_HEADER_BYTES, segment_path,
+};
+use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
+use crate::journal::{Journal, JournalMode, LogEnd, Scan, inspect};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 

@@ -11,12 +11,74 @@
 //!           ...
 //!           end-64  used by no frame: room for the cut block that follows the segment's last frame
 //! ```
+//!
+//! A frame: one Raft entry as bytes. Encoded once, by the leader; every replica holds the same bytes.
+//!
+//! ```text
+//! offset  size  field (little endian)
+//!      0     4  magic "CFR1"
+//!      4     2  format version (1)
+//!      6     1  kind: 1 blank, 2 membership, 3 record
+//!      7     1  zero
+//!      8     4  frame bytes: header, payload and padding
+//!     12     4  payload bytes
+//!     16     8  term
+//!     24     8  log index
+//!     32     8  commit index: the highest index the leader knew committed when it encoded the frame, plus 1; 0 for none
+//!     40     8  payload hash: XXH3-64 of the payload
+//!     48     4  payload CRC-32
+//!     52     4  zero
+//!     56     8  chain: XXH3-64 of bytes 0..56, seeded with the chain value of the frame before
+//!     64     4  zero
+//!     68     4  header CRC-32 of bytes 0..68
+//!     72        payload, then zeros up to a multiple of 8
+//! ```
+//!
+//! The group block: what one write begins with, where a cut stands, and how the end is attested. Local to a node, no
+//! part of any frame.
+//!
+//! ```text
+//! offset  size  field (little endian)
+//!      0     4  magic "CGRP"
+//!      4     2  format version (2)
+//!      6     1  kind: 1 append, 2 cut, 3 attest
+//!      7     1  zero
+//!      8     8  group number
+//!     16     8  cut epoch
+//!     24     8  attested: the journal position up to which everything was durable when this block was written
+//!     32     8  own position
+//!     40     4  length, in units of 64 bytes: up to behind the last frame, padding included; of the block if it has none
+//!     44     4  low half of the chain value after the group's last frame; if it has none, of the frame that stands before
+//!     48     8  index of the first frame (of a cut: of the first frame it removed; of an attest: of the next frame)
+//!     56     4  number of frames
+//!     60     4  CRC-32 of bytes 0..60
+//! ```
+//!
+//! Segment files: their header, and how a file of the right size comes to be.
+//!
+//! ```text
+//! offset  size  field (little endian)
+//!      0     4  magic "CSEG"
+//!      4     2  format version (2: that of the group blocks behind it)
+//!      6     1  1 if there is a frame before the first one, else 0
+//!      7     1  zero
+//!      8     8  segment number
+//!     16     8  segment bytes
+//!     24     8  number of the first group
+//!     32     8  cut epoch
+//!     40     8  term of the frame before
+//!     48     8  index of the frame before
+//!     56     8  chain value of the frame before
+//!     64     4  zero
+//!     68     4  CRC-32 of bytes 0..68
+//!     72        zeros up to 4096, but for the second attest at 2048: a group block, see writer.rs
+//! ```
 
 use std::path::{Path, PathBuf};
 
-use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
-
-use super::frame::{CHAIN_START, Frame};
+use bytes::Bytes;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex, NEVER_REACHED, Term};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Blocks and frames start at multiples of this many bytes.
 pub const UNIT_BYTES: u64 = 64;
@@ -138,4 +200,474 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
 /// The number in a spare's name.
 pub(super) fn spare_number(name: &str) -> Option<u64> {
     name.strip_prefix("spare-")?.parse().ok()
+}
+
+/// The size of a frame's header, in bytes.
+pub const FRAME_HEADER_BYTES: usize = 72;
+/// Frames start at multiples of this, in bytes.
+pub const FRAME_ALIGNMENT_BYTES: usize = 8;
+/// The largest payload a frame can carry, in bytes (limits may be configured downwards).
+pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
+/// The chain value before the first frame of a database.
+pub const CHAIN_START: u64 = 0;
+
+const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CFR1");
+const FRAME_FORMAT_VERSION: u16 = 1;
+const CHAIN_OFFSET: usize = 56;
+const HEADER_CRC_OFFSET: usize = 68;
+const _: () = assert!(CHAIN_OFFSET + 8 + 4 == HEADER_CRC_OFFSET && HEADER_CRC_OFFSET + 4 == FRAME_HEADER_BYTES);
+const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(FRAME_ALIGNMENT_BYTES));
+
+/// What a frame's payload is. Exhaustive: a node that met another kind could not apply its log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum FrameKind {
+    /// Nothing: a new leader's first entry.
+    Blank = 1,
+    /// A membership, opaque to the engine.
+    Membership = 2,
+    /// A record: see [`crate::store::record`].
+    Record = 3,
+}
+
+/// A payload with its sums, computed once by whoever makes it (outside the consensus core).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Payload {
+    bytes: Bytes,
+    crc: u32,
+    hash: u64,
+}
+
+impl Payload {
+    /// Sums up `bytes`.
+    ///
+    /// # Panics
+    /// When they are more than [`MAX_PAYLOAD_BYTES`].
+    #[must_use]
+    pub fn new(bytes: Bytes) -> Self {
+        assert!(bytes.len() <= MAX_PAYLOAD_BYTES, "a payload of {} bytes", bytes.len());
+        Self { crc: crc32fast::hash(&bytes), hash: xxh3_64(&bytes), bytes }
+    }
+
+    /// The bytes.
+    #[must_use]
+    pub fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// XXH3-64 of the bytes.
+    #[must_use]
+    pub fn hash(&self) -> u64 {
+        self.hash
+    }
+}
+
+/// A frame: a decoded header with the header's bytes, and the payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    header: [u8; FRAME_HEADER_BYTES],
+    kind: FrameKind,
+    log_id: LogId,
+    commit: Option<LogIndex>,
+    chain: u64,
+    payload: Payload,
+}
+
+/// Why bytes are not a frame.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FrameError {
+    /// Fewer bytes than the header says, or than a header has.
+    #[error("the frame ends after {got} of {needed} bytes")]
+    Short {
+        /// How many are there.
+        got: usize,
+        /// How many there should be.
+        needed: usize,
+    },
+    /// The header's checksum, magic, version, kind or lengths are wrong.
+    #[error("bad frame header: {0}")]
+    Header(&'static str),
+    /// The payload does not match its checksums.
+    #[error("the payload of frame {0} does not match its checksum")]
+    Payload(LogId),
+}
+
+/// A frame header taken from bytes, checked, with the payload still to come.
+#[derive(Clone, Debug)]
+pub struct FrameHeader {
+    bytes: [u8; FRAME_HEADER_BYTES],
+    kind: FrameKind,
+    payload_bytes: usize,
+    /// The log id.
+    pub log_id: LogId,
+    /// The highest index known committed by the leader when it encoded the frame.
+    pub commit: Option<LogIndex>,
+    /// The chain value after this frame.
+    pub chain: u64,
+}
+
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"))
+}
+
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"))
+}
+
+/// The bytes a frame with a payload of this length takes, padding included.
+#[must_use]
+pub const fn frame_bytes(payload_bytes: usize) -> usize {
+    (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(FRAME_ALIGNMENT_BYTES)
+}
+
+impl FrameHeader {
+    /// Reads a header. Nothing is said of the payload yet.
+    pub fn parse(bytes: &[u8]) -> Result<Self, FrameError> {
+        let Some(bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
+            return Err(FrameError::Short { got: bytes.len(), needed: FRAME_HEADER_BYTES });
+        };
+        if u32_at(bytes, 0) != FRAME_MAGIC {
+            return Err(FrameError::Header("no frame magic"));
+        }
+        if crc32fast::hash(&bytes[..HEADER_CRC_OFFSET]) != u32_at(bytes, HEADER_CRC_OFFSET) {
+            return Err(FrameError::Header("checksum"));
+        }
+        if u16::from_le_bytes([bytes[4], bytes[5]]) != FRAME_FORMAT_VERSION {
+            return Err(FrameError::Header("unknown format version"));
+        }
+        let kind = match bytes[6] {
+            1 => FrameKind::Blank,
+            2 => FrameKind::Membership,
+            3 => FrameKind::Record,
+            _ => return Err(FrameError::Header("unknown kind")),
+        };
+        let payload_bytes = u32_at(bytes, 12) as usize;
+        if payload_bytes > MAX_PAYLOAD_BYTES || u32_at(bytes, 8) as usize != frame_bytes(payload_bytes) {
+            return Err(FrameError::Header("lengths"));
+        }
+        let [term, index, commit] = [16, 24, 32].map(|offset| u64_at(bytes, offset));
+        if [term, index, commit].iter().any(|number| *number >= NEVER_REACHED) {
+            return Err(FrameError::Header("a term or an index that no log reaches"));
+        }
+        Ok(Self {
+            bytes: *bytes,
+            kind,
+            payload_bytes,
+            log_id: LogId { term: Term(term), index: LogIndex(index) },
+            commit: commit.checked_sub(1).map(LogIndex),
+            chain: u64_at(bytes, CHAIN_OFFSET),
+        })
+    }
+
+    /// The length of the payload, in bytes.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        self.payload_bytes
+    }
+
+    /// The length of the whole frame, in bytes, padding included.
+    #[must_use]
+    pub fn frame_bytes(&self) -> usize {
+        frame_bytes(self.payload_bytes)
+    }
+
+    /// Whether this is the header of a frame that follows one with chain value `previous_chain`.
+    #[must_use]
+    pub fn follows(&self, previous_chain: u64) -> bool {
+        xxh3_64_with_seed(&self.bytes[..CHAIN_OFFSET], previous_chain) == self.chain
+    }
+
+    /// The frame's header as bytes.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8; FRAME_HEADER_BYTES] {
+        &self.bytes
+    }
+
+    /// Joins the header with its payload (without padding), whose checksums are compared.
+    pub fn with_payload(self, bytes: Bytes) -> Result<Frame, FrameError> {
+        if bytes.len() != self.payload_bytes {
+            return Err(FrameError::Short { got: bytes.len(), needed: self.payload_bytes });
+        }
+        let payload = Payload::new(bytes);
+        if payload.hash != u64_at(&self.bytes, 40) || payload.crc != u32_at(&self.bytes, 48) {
+            return Err(FrameError::Payload(self.log_id));
+        }
+        let Self { bytes: header, kind, log_id, commit, chain, .. } = self;
+        Ok(Frame { header, kind, log_id, commit, chain, payload })
+    }
+}
+
+impl Frame {
+    /// Encodes a frame that follows one with chain value `previous_chain`. Costs no look at the payload.
+    #[must_use]
+    pub fn encode(
+        kind: FrameKind,
+        log_id: LogId,
+        commit: Option<LogIndex>,
+        previous_chain: u64,
+        payload: Payload,
+    ) -> Self {
+        let mut header = [0; FRAME_HEADER_BYTES];
+        let payload_bytes = payload.bytes.len();
+        header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
+        header[4..6].copy_from_slice(&FRAME_FORMAT_VERSION.to_le_bytes());
+        header[6] = kind as u8;
+        header[8..12].copy_from_slice(&u32::try_from(frame_bytes(payload_bytes)).expect("bounded").to_le_bytes());
+        header[12..16].copy_from_slice(&u32::try_from(payload_bytes).expect("bounded").to_le_bytes());
+        header[16..24].copy_from_slice(&log_id.term.0.to_le_bytes());
+        header[24..32].copy_from_slice(&log_id.index.0.to_le_bytes());
+        header[32..40].copy_from_slice(&commit.map_or(0, |index| index.0 + 1).to_le_bytes());
+        header[40..48].copy_from_slice(&payload.hash.to_le_bytes());
+        header[48..52].copy_from_slice(&payload.crc.to_le_bytes());
+        let chain = xxh3_64_with_seed(&header[..CHAIN_OFFSET], previous_chain);
+        header[CHAIN_OFFSET..CHAIN_OFFSET + 8].copy_from_slice(&chain.to_le_bytes());
+        let crc = crc32fast::hash(&header[..HEADER_CRC_OFFSET]);
+        header[HEADER_CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        Self { header, kind, log_id, commit, chain, payload }
+    }
+
+    /// Whether this frame follows one with chain value `previous_chain`.
+    #[must_use]
+    pub fn follows(&self, previous_chain: u64) -> bool {
+        xxh3_64_with_seed(&self.header[..CHAIN_OFFSET], previous_chain) == self.chain
+    }
+
+    /// The header as bytes.
+    #[must_use]
+    pub fn header(&self) -> &[u8; FRAME_HEADER_BYTES] {
+        &self.header
+    }
+
+    /// What the payload is.
+    #[must_use]
+    pub fn kind(&self) -> FrameKind {
+        self.kind
+    }
+
+    /// The log id.
+    #[must_use]
+    pub fn log_id(&self) -> LogId {
+        self.log_id
+    }
+
+    /// The highest index known committed by the leader when it encoded the frame.
+    #[must_use]
+    pub fn commit(&self) -> Option<LogIndex> {
+        self.commit
+    }
+
+    /// The chain value after this frame.
+    #[must_use]
+    pub fn chain(&self) -> u64 {
+        self.chain
+    }
+
+    /// The payload.
+    #[must_use]
+    pub fn payload(&self) -> &Payload {
+        &self.payload
+    }
+
+    /// The length of the whole frame, in bytes, padding included.
+    #[must_use]
+    pub fn frame_bytes(&self) -> usize {
+        frame_bytes(self.payload.bytes.len())
+    }
+}
+
+/// The size of a group block, in bytes.
+pub const GROUP_BLOCK_BYTES: usize = 64;
+
+const GROUP_MAGIC: [u8; 4] = *b"CGRP";
+const GROUP_FORMAT_VERSION: u16 = 2;
+/// No block has an epoch or a number this far above one that was written before it: bytes that say so are none.
+const MAX_AHEAD: u64 = 1 << 40;
+const GROUP_CRC_OFFSET: usize = 60;
+const _: () = assert!(GROUP_CRC_OFFSET + 4 == GROUP_BLOCK_BYTES && GROUP_BLOCK_BYTES as u64 == UNIT_BYTES);
+
+/// What a group block does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum GroupKind {
+    /// Frames follow.
+    Append = 1,
+    /// Everything that stood from here on is gone.
+    Cut = 2,
+    /// Nothing follows yet; what stands before is durable. The next group is written over it.
+    Attest = 3,
+}
+
+/// A decoded group block.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct GroupBlock {
+    /// What it does.
+    pub kind: GroupKind,
+    /// Its number. (epoch, number) only ever grows.
+    pub number: u64,
+    /// How many cuts were made before, and by, this block.
+    pub epoch: u64,
+    /// Up to where the journal was durable when it was written.
+    pub attested: JournalPosition,
+    /// Where it stands itself: bytes elsewhere that look like a block are none.
+    pub position: JournalPosition,
+    /// Where the next group may stand.
+    pub end: JournalPosition,
+    /// The index of its first frame.
+    pub first_index: LogIndex,
+    /// How many frames follow.
+    pub frames: u32,
+    /// [`chain_low`] of its last frame, or of the one before if it has none.
+    pub chain_low: u32,
+}
+
+/// As much of a chain value as a block names.
+#[must_use]
+#[allow(clippy::cast_possible_truncation, reason = "the low half")]
+pub fn chain_low(chain: u64) -> u32 {
+    chain as u32
+}
+
+impl GroupBlock {
+    /// The block as bytes.
+    ///
+    /// # Panics
+    /// When its end is not a number of units behind it.
+    #[must_use]
+    pub fn encode(&self) -> [u8; GROUP_BLOCK_BYTES] {
+        let length = self.end.0 - self.position.0;
+        assert!(length.is_multiple_of(UNIT_BYTES), "a group of {length} bytes");
+        let units = u32::try_from(length / UNIT_BYTES).expect("groups are bounded");
+        let mut bytes = [0; GROUP_BLOCK_BYTES];
+        bytes[0..4].copy_from_slice(&GROUP_MAGIC);
+        bytes[4..6].copy_from_slice(&GROUP_FORMAT_VERSION.to_le_bytes());
+        bytes[6] = self.kind as u8;
+        bytes[8..16].copy_from_slice(&self.number.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.epoch.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.attested.0.to_le_bytes());
+        bytes[32..40].copy_from_slice(&self.position.0.to_le_bytes());
+        bytes[40..44].copy_from_slice(&units.to_le_bytes());
+        bytes[44..48].copy_from_slice(&self.chain_low.to_le_bytes());
+        bytes[48..56].copy_from_slice(&self.first_index.0.to_le_bytes());
+        bytes[56..60].copy_from_slice(&self.frames.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[..GROUP_CRC_OFFSET]);
+        bytes[GROUP_CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    /// Reads a block that should stand at `position`; `None` if there is none.
+    #[must_use]
+    pub fn decode(bytes: &[u8], position: JournalPosition) -> Option<Self> {
+        let bytes = bytes.first_chunk::<GROUP_BLOCK_BYTES>()?;
+        if bytes[0..4] != GROUP_MAGIC {
+            return None;
+        }
+        let crc = u32::from_le_bytes(bytes[GROUP_CRC_OFFSET..].try_into().expect("4 bytes"));
+        if crc32fast::hash(&bytes[..GROUP_CRC_OFFSET]) != crc
+            || u16::from_le_bytes([bytes[4], bytes[5]]) != GROUP_FORMAT_VERSION
+        {
+            return None;
+        }
+        let kind = match bytes[6] {
+            1 => GroupKind::Append,
+            2 => GroupKind::Cut,
+            3 => GroupKind::Attest,
+            _ => return None,
+        };
+        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"));
+        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"));
+        let block = Self {
+            kind,
+            number: u64_at(8),
+            epoch: u64_at(16),
+            attested: JournalPosition(u64_at(24)),
+            position: JournalPosition(u64_at(32)),
+            end: JournalPosition(u64_at(32).checked_add(u64::from(u32_at(40)) * UNIT_BYTES)?),
+            first_index: LogIndex(u64_at(48)),
+            frames: u32_at(56),
+            chain_low: u32_at(44),
+        };
+        (block.position == position).then_some(block)
+    }
+
+    /// Whether epoch and number are at most as far above these as those of a later block can be.
+    #[must_use]
+    pub fn is_near(&self, epoch: u64, number: u64) -> bool {
+        self.epoch.saturating_sub(epoch) <= MAX_AHEAD && self.number.saturating_sub(number) <= MAX_AHEAD
+    }
+}
+
+const SEGMENT_MAGIC: [u8; 4] = *b"CSEG";
+const SEGMENT_FORMAT_VERSION: u16 = 2;
+const SEGMENT_CRC_OFFSET: usize = 68;
+const SEGMENT_USED_BYTES: usize = SEGMENT_CRC_OFFSET + 4;
+const _: () = assert!(SEGMENT_USED_BYTES <= 512, "the header is written whole or not at all: it stays within a sector");
+
+/// A decoded segment header.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SegmentHeader {
+    /// The segment's number; a recycled file has an older one until its first group is written.
+    pub number: u64,
+    /// The size of every segment of this journal, in bytes.
+    pub segment_bytes: u64,
+    /// The number its first group has.
+    pub first_group: u64,
+    /// The cut epoch its first group has.
+    pub epoch: u64,
+    /// The frame before its first one.
+    pub start: LogEnd,
+}
+
+impl SegmentHeader {
+    /// The header as bytes.
+    #[must_use]
+    pub fn encode(&self) -> Box<[u8; SEGMENT_HEADER_BYTES as usize]> {
+        let mut bytes = Box::new([0; SEGMENT_HEADER_BYTES as usize]);
+        let previous = self.start.previous.unwrap_or_default();
+        bytes[0..4].copy_from_slice(&SEGMENT_MAGIC);
+        bytes[4..6].copy_from_slice(&SEGMENT_FORMAT_VERSION.to_le_bytes());
+        bytes[6] = u8::from(self.start.previous.is_some());
+        bytes[8..16].copy_from_slice(&self.number.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.segment_bytes.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.first_group.to_le_bytes());
+        bytes[32..40].copy_from_slice(&self.epoch.to_le_bytes());
+        bytes[40..48].copy_from_slice(&previous.term.0.to_le_bytes());
+        bytes[48..56].copy_from_slice(&previous.index.0.to_le_bytes());
+        bytes[56..64].copy_from_slice(&self.start.chain.to_le_bytes());
+        let crc = crc32fast::hash(&bytes[..SEGMENT_CRC_OFFSET]);
+        bytes[SEGMENT_CRC_OFFSET..SEGMENT_USED_BYTES].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    /// Reads a header; the reason in words if the bytes are none.
+    pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+        let Some(bytes) = bytes.first_chunk::<SEGMENT_USED_BYTES>() else {
+            return Err("the segment ends within its header");
+        };
+        if bytes[0..4] != SEGMENT_MAGIC {
+            return Err("no segment magic");
+        }
+        let crc = u32::from_le_bytes(bytes[SEGMENT_CRC_OFFSET..].try_into().expect("4 bytes"));
+        if crc32fast::hash(&bytes[..SEGMENT_CRC_OFFSET]) != crc {
+            return Err("the segment header does not match its checksum");
+        }
+        if u16::from_le_bytes([bytes[4], bytes[5]]) != SEGMENT_FORMAT_VERSION {
+            return Err("unknown format version of a segment");
+        }
+        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"));
+        let previous = (bytes[6] != 0).then(|| LogId::new(u64_at(40), u64_at(48)));
+        let header = Self {
+            number: u64_at(8),
+            segment_bytes: u64_at(16),
+            first_group: u64_at(24),
+            epoch: u64_at(32),
+            start: LogEnd { previous, chain: u64_at(56) },
+        };
+        let (term, index) = previous.map_or((0, 0), |previous| (previous.term.0, previous.index.0));
+        let end = header.number.saturating_mul(header.segment_bytes);
+        if [term, index, header.first_group, header.epoch, end].iter().any(|number| *number >= NEVER_REACHED) {
+            return Err("a number or a place that no journal reaches");
+        }
+        Ok(header)
+    }
 }

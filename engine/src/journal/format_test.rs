@@ -5,11 +5,12 @@ use std::sync::Arc;
 use calamus_disk::RealDisk;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 
-use super::format::{Geometry, LogEnd, SEGMENT_HEADER_BYTES, segment_number, segment_path, span, spare_number};
-use super::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
-use super::journal_test::{EMPTY, done, frames_after, small};
-use super::segment::SegmentHeader;
-use super::{Journal, JournalMode};
+use crate::journal::format::{
+    GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd, SEGMENT_HEADER_BYTES, SegmentHeader, chain_low,
+    segment_number, segment_path, span, spare_number,
+};
+use crate::journal::journal_test::{EMPTY, done, frames_after, small};
+use crate::journal::{Journal, JournalMode};
 
 fn block() -> GroupBlock {
     GroupBlock {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use calamus_disk::ids::{LogId, LogIndex};
 use proptest::prelude::*;
 
-use super::frame::{FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, Payload, frame_bytes};
+use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, Payload, frame_bytes};
 
 fn sample() -> Frame {
     let payload = Payload::new(Bytes::from_static(b"the payload of a frame"));

@@ -1,8 +1,7 @@
 //! The journal on real files, with its threads.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,10 +9,9 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{Disk, OpenMode, RealDisk};
 
-use super::frame::{Frame, FrameKind, Payload};
-use super::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan, inspect};
-use crate::journal::CHAIN_START;
-use crate::journal::segment::{Zeroing, make_zeroed};
+use crate::journal::format::{Frame, FrameKind, Payload};
+use crate::journal::spare::{Zeroing, make_zeroed};
+use crate::journal::{CHAIN_START, Done, Journal, JournalMode, JournalOptions, LogEnd, Scan, inspect};
 
 pub(super) const EMPTY: LogEnd = LogEnd { previous: None, chain: CHAIN_START };
 

@@ -87,39 +87,29 @@
 //! headers that continue the chain, and a cut must name half of the chain value before it, which no client knows. Nor
 //! can they take the epoch or the number to where they end: what is too far ahead is no block. They can bear false
 //! witness, if they stand behind the end, or in a group that was torn so that its own block is missing.
+//!
+//! What an embedding program can set of the journal.
 
-mod cache;
-mod cut;
-mod dones;
-mod follow;
 pub mod format;
-pub mod frame;
-pub mod group;
-mod index;
-mod inspect;
-#[allow(clippy::module_inception, reason = "the handle is the journal")]
-mod journal;
-mod look;
-mod needed;
-mod options;
+mod handle;
+mod open;
 mod reader;
 mod rebuild;
-mod repair;
-mod run;
-mod scan;
 mod scrub;
-pub mod segment;
 mod spare;
 mod state;
 mod survey;
 mod walk;
-mod window;
 mod writer;
 
+#[cfg(test)]
+mod bad_sector_test;
 #[cfg(test)]
 mod crash_test;
 #[cfg(test)]
 mod damage_test;
+#[cfg(test)]
+mod disk_full_test;
 #[cfg(test)]
 mod format_test;
 #[cfg(test)]
@@ -127,13 +117,9 @@ mod frame_test;
 #[cfg(test)]
 mod journal_test;
 #[cfg(test)]
-mod look_test;
-#[cfg(test)]
 mod model_test;
 #[cfg(test)]
 mod rig_test;
-#[cfg(test)]
-mod room_test;
 #[cfg(test)]
 mod stop_test;
 #[cfg(test)]
@@ -141,20 +127,81 @@ mod survey_test;
 #[cfg(test)]
 mod walk_test;
 
-pub use dones::Done;
-pub(crate) use follow::Waited;
-pub use format::LogEnd;
-pub use frame::CHAIN_START;
-pub use inspect::{FrameInfo, frame_hash, frames, inspect};
-pub use journal::Journal;
-pub(crate) use journal::Who;
-pub use options::{JournalMode, JournalOptions};
-pub use scan::Scan;
+use calamus_disk::FailPoints;
+
+pub use format::{CHAIN_START, LogEnd};
+pub use handle::Journal;
+pub(crate) use handle::Who;
+pub use open::Scan;
+pub(crate) use reader::Waited;
 pub(crate) use scrub::BadPart;
-pub use state::{InOrder, JournalStats};
-pub use survey::{SegmentInfo, SpareInfo, Survey, survey};
+pub use state::{Done, InOrder, JournalStats};
+pub use survey::{FrameInfo, SegmentInfo, SpareInfo, Survey, frame_hash, frames, inspect, survey};
 pub use walk::Damage;
 
 #[doc(hidden)]
 #[deprecated(note = "use `LogEnd`")]
 pub type LogStart = LogEnd;
+
+/// Who does the journal's work.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub enum JournalMode {
+    /// A thread of the journal, and one that prepares spares. Whoever waits for a sync
+    /// ([`Journal::sync`](super::Journal::sync)) writes all that waits, if the thread is not at it.
+    #[default]
+    Threaded,
+    /// The calling thread, before the call returns: for deterministic tests. The end is attested on closing only, or
+    /// by [`Journal::attest`](super::Journal::attest).
+    Inline,
+}
+
+/// Sizes and mode; [`EngineOptions`](crate::EngineOptions) shows how to set them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct JournalOptions {
+    /// The size of a segment, in bytes; a multiple of 512, at least 64 KiB. Fixed when the journal is created; an
+    /// existing journal keeps its own.
+    pub segment_bytes: u64,
+    /// A group is at most this long, in bytes, unless a single frame is longer.
+    pub max_group_bytes: usize,
+    /// Newest frames kept in memory, in bytes. Frames that are not durable are kept whatever it says.
+    pub cache_bytes: usize,
+    /// Who does the work.
+    pub mode: JournalMode,
+    /// The fail points that are set.
+    pub(crate) fail_points: FailPoints,
+}
+
+impl Default for JournalOptions {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 64 << 20,
+            max_group_bytes: 8 << 20,
+            cache_bytes: 32 << 20,
+            mode: JournalMode::Threaded,
+            fail_points: FailPoints::default(),
+        }
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `journal::format`")]
+pub mod frame {
+    pub use super::format::{
+        CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind,
+        MAX_PAYLOAD_BYTES, Payload, frame_bytes,
+    };
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `journal::format`")]
+pub mod group {
+    pub use super::format::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `journal::format`")]
+pub mod segment {
+    pub use super::format::SegmentHeader;
+}

@@ -6,7 +6,7 @@
 use calamus_disk::{CrashChoice, SimDisk};
 use proptest::prelude::*;
 
-use super::rig_test::{Op, Rig};
+use crate::journal::rig_test::{Op, Rig};
 
 fn length() -> impl Strategy<Value = usize> {
     prop_oneof![6 => 0..300_usize, 3 => 300..9000_usize, 1 => 9000..50_000_usize]

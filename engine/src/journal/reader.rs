@@ -3,19 +3,28 @@
 //! The lock is not held while the disk is read. Meanwhile the segment may be purged or cut and its file recycled; the
 //! bytes then do not match, and the look-up is made again. Bytes that do not match although the frame still stands
 //! there are damage, and so are bytes that the disk cannot read.
+//!
+//! Waiting for frames that stay: committed, as whoever applies says, and durable here.
+//!
+//! ```text
+//! followed  <=  min(committed, durable)
+//! ```
+//!
+//! No frame up to there is ever cut, and no power cut takes it. Whoever waits is woken when either moves, when the journal
+//! ends, and when another journal takes its place; all of it happens under the state's lock, so no wake-up is missed.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{BLOCK_BYTES, DiskFile};
 
-use crate::journal::format::span;
-use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
-use crate::journal::index::Entry;
-use crate::journal::run::Shared;
-use crate::journal::state::State;
+use crate::journal::Journal;
+use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameHeader, span};
+use crate::journal::state::{Entry, State};
+use crate::journal::writer::Shared;
 
 /// At most this much is read from disk at once, in bytes, unless one frame is larger.
 const RUN_BYTES: u64 = 4 << 20;
@@ -216,6 +225,85 @@ fn decode(bytes: &Bytes, id: LogId, entry: &Entry) -> Result<Frame, String> {
     }
     let payload = bytes.slice(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.payload_bytes());
     header.with_payload(payload).map_err(|error| error.to_string())
+}
+
+/// What somebody waited for.
+pub(crate) enum Waited {
+    /// Frames up to this one stay, of those asked for at least the first.
+    UpTo(LogIndex),
+    /// Time is up.
+    TimedOut,
+    /// The waiting was called off.
+    CalledOff,
+    /// Another journal is in use now.
+    Replaced,
+    /// No more frames come: it was closed, or has failed.
+    Ended(Option<StorageError>),
+}
+
+impl Journal {
+    /// Notes that frames up to `index` are committed.
+    pub(crate) fn note_committed(&self, index: LogIndex) {
+        let shared = self.shared();
+        let mut state = shared.state.lock();
+        state.committed = state.committed.max(Some(index));
+        if state.followers > 0 {
+            shared.progress.notify_all();
+        }
+    }
+
+    /// Notes that another journal has taken this one's place.
+    pub(crate) fn note_replaced(&self) {
+        self.shared().state.lock().replaced = true;
+        self.wake_followers();
+    }
+
+    /// Makes whoever waits look again.
+    pub(crate) fn wake_followers(&self) {
+        // Whoever has looked and does not wait yet has the lock.
+        let _state = self.shared().state.lock();
+        self.shared().progress.notify_all();
+    }
+
+    /// Waits until the frame at `next` stays.
+    pub(crate) fn wait_for(&self, next: LogIndex, deadline: Option<Instant>, called_off: impl Fn() -> bool) -> Waited {
+        let shared = self.shared();
+        let mut state = shared.state.lock();
+        loop {
+            if called_off() {
+                return Waited::CalledOff;
+            }
+            if state.replaced {
+                return Waited::Replaced;
+            }
+            if let Some(end) = stays(&state).filter(|end| *end >= next) {
+                return Waited::UpTo(end);
+            }
+            if let Some(error) = &state.poisoned {
+                return Waited::Ended(Some(error.clone()));
+            }
+            if state.closing && !state.is_busy() {
+                return Waited::Ended(None);
+            }
+            state.followers += 1;
+            let timed_out = match deadline {
+                Some(deadline) => shared.progress.wait_until(&mut state, deadline).timed_out(),
+                None => {
+                    shared.progress.wait(&mut state);
+                    false
+                }
+            };
+            state.followers -= 1;
+            if timed_out && stays(&state).is_none_or(|end| end < next) {
+                return Waited::TimedOut;
+            }
+        }
+    }
+}
+
+/// The last frame that stays.
+fn stays(state: &State) -> Option<LogIndex> {
+    state.committed.min(state.durable.map(|durable| durable.index))
 }
 
 #[cfg(test)]

@@ -17,9 +17,7 @@
 
 use calamus_disk::ids::{JournalPosition, LogIndex};
 
-use crate::journal::format::{FIRST_SEGMENT, UNIT_BYTES, span};
-use crate::journal::group::{GroupBlock, GroupKind, chain_low};
-use crate::journal::segment::SegmentHeader;
+use crate::journal::format::{FIRST_SEGMENT, GroupBlock, GroupKind, SegmentHeader, UNIT_BYTES, chain_low, span};
 use crate::journal::state::State;
 
 /// A place between frames where a block must stand.

@@ -12,9 +12,9 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
-use super::frame::Frame;
-use super::journal_test::{EMPTY, frames_after, small};
-use super::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan};
+use crate::journal::format::Frame;
+use crate::journal::journal_test::{EMPTY, frames_after, small};
+use crate::journal::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan};
 
 const DIRECTORY: &str = "/db/journal";
 

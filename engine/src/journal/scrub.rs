@@ -19,23 +19,26 @@
 //! written whole, which lets the disk replace the sector, with zeros for the bytes that could not be read. Those bytes were
 //! lost already; now they are wrong bytes, and are repaired as such. *Crash before they are:* a start must not take the zeros
 //! for the end of the journal. So this is done only before the last durable group, whose block attests them.
+//!
+//! The part of the handle that the scrub uses: looking at what the disk has, and writing again what is damaged there.
 
 use std::io::IoSlice;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
 
-use crate::journal::format::{LogEnd, SECTOR_BYTES, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span};
-use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
-use crate::journal::group::{GroupBlock, GroupKind};
-use crate::journal::index::Entry;
+use crate::journal::Journal;
+use crate::journal::format::{
+    FRAME_HEADER_BYTES, Frame, FrameHeader, GroupBlock, GroupKind, LogEnd, SECTOR_BYTES, SEGMENT_HEADER_BYTES,
+    SegmentHeader, UNIT_BYTES, segment_path, span,
+};
 use crate::journal::rebuild::{self, Unit, numbered};
-use crate::journal::run::Shared;
-use crate::journal::segment::SegmentHeader;
-use crate::journal::state::State;
+use crate::journal::state::{Entry, State};
+use crate::journal::writer::Shared;
 use crate::store::damage::DamagedPart;
 
 /// What a look at some frames found.
@@ -360,4 +363,61 @@ pub(super) fn look_around(shared: &Shared, index: LogIndex) -> Result<Vec<BadPar
     drop(state);
     let bytes = end(last) - first.position.0 + SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     Ok(look(shared, from, bytes)?.map(|piece| piece.bad).unwrap_or_default())
+}
+
+impl Journal {
+    /// Looks at durable frames from `from` on as the disk has them, of about `max_bytes` together; `None` behind the last.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub(crate) fn look_at_disk(&self, from: LogIndex, max_bytes: u64) -> Result<Option<Piece>, StorageError> {
+        look(self.shared(), from, max_bytes)
+    }
+
+    /// What is bad on the disk next to a frame.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub(crate) fn look_around(&self, index: LogIndex) -> Result<Vec<BadPart>, StorageError> {
+        look_around(self.shared(), index)
+    }
+
+    /// Writes a frame again where it must stand, durable when this returns; `false` if it is not the one that must stand
+    /// there.
+    ///
+    /// # Errors
+    /// If the journal is stopped or closed. An error of the disk stops it.
+    pub(crate) fn write_again(&self, frame: &Frame) -> Result<bool, StorageError> {
+        if !is_ours(&self.shared().state.lock(), frame) {
+            return Ok(false);
+        }
+        let frame = frame.clone();
+        self.run_here(move |shared| write_again(shared, &frame))
+    }
+
+    /// The same for a block or a header that was made anew.
+    ///
+    /// # Errors
+    /// As there.
+    pub(crate) fn write_rebuilt(&self, rebuilt: Rebuilt) -> Result<bool, StorageError> {
+        self.run_here(move |shared| write_rebuilt(shared, &rebuilt))
+    }
+
+    /// Runs a job on the journal's thread, in order, and waits for what it says.
+    fn run_here(
+        &self,
+        job: impl FnOnce(&Shared) -> Result<bool, StorageError> + Send + 'static,
+    ) -> Result<bool, StorageError> {
+        let shared = self.shared().clone();
+        let said = Arc::new(AtomicBool::new(false));
+        let (told, (done, heard)) = (said.clone(), mpsc::channel());
+        let job = move || {
+            told.store(job(&shared)?, Ordering::Release);
+            Ok(())
+        };
+        // Nobody listens any more only if this function has failed already.
+        self.run_in_order(Box::new(job), Box::new(move |result| drop(done.send(result))))?;
+        heard.recv().unwrap_or_else(|_| Err(StorageError::Poisoned("the journal was closed".into())))?;
+        Ok(said.load(Ordering::Acquire))
+    }
 }

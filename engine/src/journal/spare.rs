@@ -26,13 +26,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
-use calamus_disk::{Disk, OpenMode};
+use calamus_disk::{Disk, DiskFile, OpenMode};
 use parking_lot::MutexGuard;
 
 use crate::journal::JournalMode;
 use crate::journal::format::{Geometry, segment_path, spare_number, spare_path};
-use crate::journal::run::Shared;
-use crate::journal::segment::{Zeroing, make_zeroed};
+use crate::journal::writer::Shared;
 use crate::space::patience::{Patience, Shortage};
 
 /// Spares that are kept; more are removed. As many as a checkpoint purges at once: 256 MiB and what was begun meanwhile.
@@ -357,4 +356,69 @@ pub(super) fn tidy(
         spares.ready.extend(retire_file(disk, directory, *segment, keep_as, &Patience::default())?);
     }
     Ok(spares)
+}
+
+/// Zeros are written in pieces of this many bytes, each synced: a sync of a whole segment would hold up the journal's.
+const ZERO_PIECE_BYTES: usize = 1 << 20;
+
+/// How a file of zeros goes on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Zeroing {
+    /// With another piece of zeros.
+    GoOn,
+    /// The rest gets its space and is not written: whoever needs the file cannot wait.
+    AllocateTheRest,
+    /// Not at all: it is left unfinished.
+    Stop,
+}
+
+/// Makes a file of `bytes` zeros, all of them written and synced, so that later writes change no metadata. `next` is asked
+/// between pieces, and told how many bytes are done; after [`Zeroing::Stop`] the file is unfinished and `false` comes back. The name is not durable yet.
+/// After an error the file is taken away again, if the disk lets it: a full disk must not get fuller.
+pub(super) fn make_zeroed(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes: u64,
+    next: &dyn Fn(u64) -> Zeroing,
+) -> Result<bool, StorageError> {
+    if disk.exists(path)? {
+        disk.remove_file(path)?;
+    }
+    let file = disk.open(path, OpenMode::CreateNew)?;
+    let written = write_zeros(&*file, bytes, next);
+    if written.is_err() {
+        disk.remove_file(path).unwrap_or(());
+    }
+    written
+}
+
+/// A sync that fails is never made again: except here, where the file goes with it, and another one is made.
+fn of_new_file(error: StorageError) -> StorageError {
+    match error {
+        StorageError::Io { file, offset, kind, message, .. } => {
+            StorageError::Io { file, offset, operation: "sync of a new file", kind, message }
+        }
+        other => other,
+    }
+}
+
+fn write_zeros(file: &dyn DiskFile, bytes: u64, next: &dyn Fn(u64) -> Zeroing) -> Result<bool, StorageError> {
+    let mut done = 0;
+    while done < bytes {
+        let piece = match next(done) {
+            Zeroing::Stop => return Ok(false),
+            Zeroing::GoOn => {
+                let piece = (bytes - done).min(ZERO_PIECE_BYTES as u64);
+                file.write_zeros(done, piece)?;
+                piece
+            }
+            Zeroing::AllocateTheRest => {
+                file.allocate(done, bytes - done)?;
+                bytes - done
+            }
+        };
+        file.sync_data().map_err(of_new_file)?;
+        done += piece;
+    }
+    Ok(true)
 }

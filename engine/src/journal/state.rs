@@ -9,6 +9,22 @@
 //!
 //! The queue only ever holds live frames: a cut takes the frames it removes out of the queue at once, and lowers the
 //! cuts that still wait before it. What is being written at that moment is cut short in [`InFlight::live_below`].
+//!
+//! How much space the journal is still to take.
+//!
+//! Callbacks, none of which is ever dropped unheard.
+//!
+//! Where each kept frame stands: 24 bytes a frame, in memory, for all frames from the first kept one to the last
+//! appended.
+//!
+//! Invariants: entries are consecutive; a position of 0 means *queued, not yet written*, and is never followed by a
+//! position other than 0; terms never go down.
+//!
+//! The newest frames, kept in memory for followers that keep up, for applying, and because a queued frame is readable
+//! before it is on disk.
+//!
+//! Invariants: the cached frames are consecutive and end with the last appended frame; a frame that is not durable is
+//! never evicted, whatever the bound says.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,13 +33,9 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::DiskFile;
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 
-use crate::journal::cache::Cache;
-use crate::journal::dones::{Done, Dones};
-use crate::journal::format::{Geometry, LogEnd, SEGMENT_HEADER_BYTES, span};
-use crate::journal::frame::Frame;
-use crate::journal::index::{Entry, Index};
+use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, span};
 use crate::journal::spare::Spares;
 
 /// Work that is done in queue order, by whoever works the queue off.
@@ -456,3 +468,253 @@ impl State {
         }
     }
 }
+
+impl State {
+    /// How many bytes of segments are still to be made for all that waits and `bytes` of frames behind it, at most.
+    ///
+    /// Each frame takes its bytes, a group block and padding. If all of that fits behind what is written, no segment is
+    /// begun; else one is, and further ones where frames do not fit: of any two segments one behind the other, the first
+    /// frame of the later one did not fit in the earlier, so together they are more than full, and there are no more of
+    /// them than twice as many as the bytes fill.
+    pub fn space_needed(&self, bytes: u64) -> u64 {
+        let around = 2 * UNIT_BYTES * (self.pending_frames() as u64 + 1);
+        let all = self.pending_bytes() as u64 + bytes + around;
+        if all <= self.geometry.room(self.end_offset) {
+            return 0;
+        }
+        let begun = 1 + 2 * all / self.geometry.fresh_room();
+        let missing = begun.saturating_sub(self.spares.ready() as u64);
+        (missing * self.geometry.segment_bytes).saturating_sub(self.spares.made_bytes())
+    }
+
+    /// How many bytes the frames behind `last` take, at most, those that wait included.
+    pub fn bytes_behind(&self, last: Option<LogId>) -> u64 {
+        let next = last.map_or(LogIndex(0), |last| last.index.next());
+        if next >= self.index.next_index() {
+            return 0;
+        }
+        // Of frames that are not written yet the position is not known; they are counted as waiting.
+        let first = self.index.get(next).map_or(JournalPosition(0), |entry| entry.position);
+        let end = self.geometry.position(self.segments[self.segments.len() - 1].number, self.end_offset);
+        let written = if first == JournalPosition(0) { 0 } else { end.0.saturating_sub(first.0) };
+        written + self.pending_bytes() as u64
+    }
+}
+
+/// Called with the outcome, by whoever works the queue off, in queue order. Must be quick, and must not wait for the journal.
+pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
+
+/// Callbacks that will all be called: with the outcome, or, if whoever has them panics, with an error. To drop one
+/// unheard would tell its owner nothing, for ever.
+#[derive(Default)]
+pub(super) struct Dones(VecDeque<Done>);
+
+impl Dones {
+    pub fn push(&mut self, done: Option<Done>) {
+        self.0.extend(done);
+    }
+
+    /// Calls all of them, in order.
+    pub fn hear(mut self, outcome: Result<(), &StorageError>) {
+        self.call(outcome);
+    }
+
+    fn call(&mut self, outcome: Result<(), &StorageError>) {
+        while let Some(done) = self.0.pop_front() {
+            done(outcome.map_err(StorageError::clone));
+        }
+    }
+}
+
+impl FromIterator<Done> for Dones {
+    fn from_iter<I: IntoIterator<Item = Done>>(dones: I) -> Self {
+        Self(dones.into_iter().collect())
+    }
+}
+
+impl Drop for Dones {
+    fn drop(&mut self) {
+        if !self.0.is_empty() {
+            self.call(Err(&panicked()));
+        }
+    }
+}
+
+/// What those hear whose work a panic has ended.
+pub(super) fn panicked() -> StorageError {
+    StorageError::Poisoned("a thread of the journal panicked".into())
+}
+
+/// What is known of a frame without reading it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Entry {
+    /// Where it stands; 0 until it is written.
+    pub position: JournalPosition,
+    /// The chain value after it.
+    pub chain: u64,
+    /// Its length, without the padding to the next unit.
+    pub bytes: u32,
+}
+
+pub(super) struct Index {
+    start: LogEnd,
+    entries: VecDeque<Entry>,
+    /// (first index of the term, term), ascending.
+    terms: VecDeque<(LogIndex, Term)>,
+}
+
+impl Index {
+    pub fn new(start: LogEnd) -> Self {
+        Self { start, entries: VecDeque::new(), terms: VecDeque::new() }
+    }
+
+    /// The frame before the first kept one.
+    pub fn start(&self) -> LogEnd {
+        self.start
+    }
+
+    /// The index of the first kept frame, if there is one.
+    pub fn first_index(&self) -> LogIndex {
+        self.start.next_index()
+    }
+
+    /// The index the next frame gets.
+    pub fn next_index(&self) -> LogIndex {
+        LogIndex(self.first_index().0 + self.entries.len() as u64)
+    }
+
+    /// The last frame: of those kept, else the one before.
+    pub fn end(&self) -> LogEnd {
+        match (self.entries.back(), self.terms.back()) {
+            (Some(entry), Some((_, term))) => {
+                let index = LogIndex(self.next_index().0 - 1);
+                LogEnd { previous: Some(LogId { term: *term, index }), chain: entry.chain }
+            }
+            _ => self.start,
+        }
+    }
+
+    fn slot(&self, index: LogIndex) -> Option<usize> {
+        let slot = usize::try_from(index.0.checked_sub(self.first_index().0)?).ok()?;
+        (slot < self.entries.len()).then_some(slot)
+    }
+
+    pub fn get(&self, index: LogIndex) -> Option<Entry> {
+        self.slot(index).map(|slot| self.entries[slot])
+    }
+
+    /// The log id of a kept frame, or of the one before the first.
+    pub fn log_id(&self, index: LogIndex) -> Option<LogId> {
+        if let Some(previous) = self.start.previous.filter(|previous| previous.index == index) {
+            return Some(previous);
+        }
+        self.slot(index)?;
+        let run = self.terms.partition_point(|(first, _)| *first <= index);
+        Some(LogId { term: self.terms[run - 1].1, index })
+    }
+
+    /// The chain value after a kept frame, or after the one before the first.
+    pub fn chain(&self, index: LogIndex) -> Option<u64> {
+        if self.start.previous.is_some_and(|previous| previous.index == index) {
+            return Some(self.start.chain);
+        }
+        self.get(index).map(|entry| entry.chain)
+    }
+
+    /// Adds the frame that follows the last.
+    ///
+    /// # Panics
+    /// When it does not follow.
+    pub fn push(&mut self, log_id: LogId, entry: Entry) {
+        let end = self.end();
+        assert_eq!(log_id.index, self.next_index(), "frame {log_id} does not follow {:?}", end.previous);
+        let last_term = end.previous.map(|previous| previous.term);
+        assert!(last_term <= Some(log_id.term), "the term of frame {log_id} is below that of {:?}", end.previous);
+        if self.terms.back().is_none_or(|(_, term)| *term != log_id.term) {
+            self.terms.push_back((log_id.index, log_id.term));
+        }
+        self.entries.push_back(entry);
+    }
+
+    /// Says where a queued frame was written.
+    pub fn set_position(&mut self, index: LogIndex, position: JournalPosition) {
+        let slot = self.slot(index).expect("a frame being written is in the index");
+        self.entries[slot].position = position;
+    }
+
+    /// Forgets everything after `last`.
+    pub fn truncate_after(&mut self, last: Option<LogId>) {
+        let kept = LogEnd { previous: last, chain: 0 }.next_index().0 - self.first_index().0;
+        self.entries.truncate(usize::try_from(kept).expect("no more than there are"));
+        while self.terms.back().is_some_and(|(first, _)| last.is_none_or(|last| *first > last.index)) {
+            self.terms.pop_back();
+        }
+    }
+
+    /// Forgets everything up to the frame before the new first one.
+    pub fn purge(&mut self, start: LogEnd) {
+        let gone = start.next_index().0 - self.first_index().0;
+        self.entries.drain(..usize::try_from(gone).expect("no more than there are"));
+        self.start = start;
+        while self.terms.len() > 1 && self.terms[1].0 <= start.next_index() {
+            self.terms.pop_front();
+        }
+        if self.entries.is_empty() {
+            self.terms.clear();
+        }
+    }
+}
+
+pub(super) struct Cache {
+    frames: VecDeque<Frame>,
+    bytes: usize,
+    /// In bytes of whole frames.
+    bound_bytes: usize,
+}
+
+impl Cache {
+    pub fn new(bound_bytes: usize) -> Self {
+        Self { frames: VecDeque::new(), bytes: 0, bound_bytes }
+    }
+
+    /// The index of the oldest cached frame.
+    pub fn first_index(&self) -> Option<LogIndex> {
+        self.frames.front().map(|frame| frame.log_id().index)
+    }
+
+    pub fn push(&mut self, frame: Frame) {
+        self.bytes += frame.frame_bytes();
+        self.frames.push_back(frame);
+    }
+
+    pub fn get(&self, index: LogIndex) -> Option<&Frame> {
+        let slot = index.0.checked_sub(self.first_index()?.0)?;
+        self.frames.get(usize::try_from(slot).ok()?)
+    }
+
+    /// Drops all frames from `first_gone` on: they were cut.
+    pub fn truncate_from(&mut self, first_gone: LogIndex) {
+        while let Some(frame) = self.frames.pop_back_if(|frame| frame.log_id().index >= first_gone) {
+            self.bytes -= frame.frame_bytes();
+        }
+    }
+
+    /// Drops all frames below `first_kept`: they were purged.
+    pub fn drop_below(&mut self, first_kept: LogIndex) {
+        while let Some(frame) = self.frames.pop_front_if(|frame| frame.log_id().index < first_kept) {
+            self.bytes -= frame.frame_bytes();
+        }
+    }
+
+    /// Comes back under the bound, at the cost of the oldest durable frames. `durable` is the last durable index.
+    pub fn evict(&mut self, durable: Option<LogIndex>) {
+        while self.bytes > self.bound_bytes {
+            let Some(frame) = self.frames.pop_front_if(|frame| Some(frame.log_id().index) <= durable) else { return };
+            self.bytes -= frame.frame_bytes();
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "state_test.rs"]
+mod state_test;

@@ -9,8 +9,8 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
 use calamus_disk::{CountingDisk, CrashChoice, Disk, LosingDisk, SimDisk};
 
-use super::journal_test::{EMPTY, done, end_of, frames_after, small};
-use super::{Done, Journal, JournalMode, JournalOptions};
+use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
+use crate::journal::{Done, Journal, JournalMode, JournalOptions};
 
 fn append(journal: &Journal, lengths: &[usize]) -> Receiver<Result<(), StorageError>> {
     let (callback, outcome) = done();

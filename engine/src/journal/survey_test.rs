@@ -4,9 +4,9 @@ use std::sync::Arc;
 use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{CrashChoice, Disk, Fault, OpenMode, SimDisk, Trouble};
 
-use super::format::segment_path;
-use super::journal_test::{EMPTY, done, end_of, frames_after, small};
-use super::{Journal, JournalMode, Survey, survey};
+use crate::journal::format::segment_path;
+use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
+use crate::journal::{Journal, JournalMode, Survey, survey};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 

@@ -1,23 +1,26 @@
 //! Walks a journal's segments from the first kept frame to the end, verifying everything. Used by the opening scan and
 //! by the read-only inspection; it writes nothing. The rules it follows are argued in [`super`].
+//!
+//! Looks behind a place where the journal cannot be read on, for a block that could only have been written after what
+//! stood there was durable.
+//!
+//! Reading a segment in pieces, for whoever goes through it from one end to the other.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogIndex};
-use calamus_disk::{Disk, DiskFile, OpenMode};
+use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
 use crate::journal::format::{
-    Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, is_segment_size, segment_number, segment_path, span,
+    FRAME_HEADER_BYTES, Frame, FrameHeader, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd,
+    SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, is_segment_size, segment_number,
+    segment_path, span,
 };
-use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader};
-use crate::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
-use crate::journal::look::{Found, look_further};
-use crate::journal::segment::SegmentHeader;
 use crate::journal::state::Segment;
-use crate::journal::window::{HEADER_WINDOW_BYTES, WINDOW_BYTES, Window};
 
 /// Damage: bytes that were durable once and are not what was written.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -430,4 +433,115 @@ fn next_header(
         return Ok(Err(format!("frame {id} is not the one that its group was written with")));
     }
     Ok(Ok(header))
+}
+
+/// What was found.
+pub(super) struct Found {
+    /// A block that attests the place in question, if there is one: then the place is damaged.
+    pub witness: Option<GroupBlock>,
+    /// The highest epoch and number of all blocks, and of the walk so far.
+    pub epoch: u64,
+    pub number: u64,
+}
+
+/// Searches from `from` (segment, offset) through all later segments, at every place a block can stand, and in their
+/// headers.
+///
+/// A block bears witness if it stands where it says, its epoch is not below the current one (a cut would have raised
+/// it), its number is above the current one, both are near enough to be of this journal, and it attests more than
+/// `position`.
+pub(super) fn look_further(
+    disk: &dyn Disk,
+    directory: &Path,
+    geometry: Geometry,
+    segments: &[u64],
+    from: (u64, u64),
+    current: (u64, u64),
+    position: JournalPosition,
+) -> Result<Found, StorageError> {
+    let mut found = Found { witness: None, epoch: current.0, number: current.1 };
+    for segment in segments.iter().copied().filter(|segment| *segment >= from.0) {
+        let mut window =
+            Window::new(disk.open(&segment_path(directory, segment), OpenMode::Read)?, geometry, WINDOW_BYTES);
+        let mut offset = SECOND_ATTEST_OFFSET;
+        let begin = if segment == from.0 { from.1 } else { SEGMENT_HEADER_BYTES };
+        loop {
+            let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
+                // Here a confirmed group may have been. Elsewhere no more than a witness is missed, as when its bytes are bad.
+                Err(error) if error.is_unreadable() && (segment, offset) != from => {
+                    offset = if offset == SECOND_ATTEST_OFFSET { begin } else { next_block(offset) };
+                    continue;
+                }
+                read => read?,
+            };
+            if bytes.len() < GROUP_BLOCK_BYTES {
+                break;
+            }
+            let block = GroupBlock::decode(&bytes, geometry.position(segment, offset));
+            if let Some(block) = block.filter(|block| block.is_near(current.0, current.1)) {
+                let newer = block.epoch >= current.0 && block.number > current.1;
+                if newer && block.attested > position && found.witness.is_none() {
+                    found.witness = Some(block);
+                }
+                found.epoch = found.epoch.max(block.epoch);
+                found.number = found.number.max(block.number);
+            }
+            offset = if offset == SECOND_ATTEST_OFFSET { begin } else { offset + UNIT_BYTES };
+        }
+    }
+    Ok(found)
+}
+
+/// Where the next block of the disk begins, in bytes.
+fn next_block(offset: u64) -> u64 {
+    (offset + 1).next_multiple_of(BLOCK_BYTES)
+}
+
+/// How much is read at once, in bytes, unless a frame is larger.
+pub(super) const WINDOW_BYTES: u64 = 1 << 20;
+/// The same where only the headers of frames are looked at.
+pub(super) const HEADER_WINDOW_BYTES: u64 = 16 << 10;
+
+/// A stretch of a segment in memory.
+pub(super) struct Window {
+    file: Arc<dyn DiskFile>,
+    /// The size of the file, in bytes; no more is read at once.
+    file_bytes: u64,
+    read_bytes: u64,
+    start: u64,
+    bytes: Bytes,
+}
+
+impl Window {
+    /// `read_bytes` are read at once, or as many as are asked for.
+    pub fn new(file: Arc<dyn DiskFile>, geometry: Geometry, read_bytes: u64) -> Self {
+        Self { file, file_bytes: geometry.segment_bytes, read_bytes, start: 0, bytes: Bytes::new() }
+    }
+
+    /// `length` bytes from `offset`; fewer if the file ends.
+    pub fn bytes(&mut self, offset: u64, length: u64) -> Result<Bytes, StorageError> {
+        let covered = offset >= self.start && offset + length <= self.start + self.bytes.len() as u64;
+        if !covered {
+            let bytes = match self.read(offset, length.max(self.read_bytes)) {
+                // One bad sector may be in what was only read ahead: from now on, whole blocks of what is asked for are read.
+                Err(error) if error.is_unreadable() => {
+                    self.read_bytes = 0;
+                    self.read(offset, (offset + length).next_multiple_of(BLOCK_BYTES) - offset)?
+                }
+                read => read?,
+            };
+            (self.start, self.bytes) = (offset, bytes);
+        }
+        let from = usize::try_from(offset - self.start).expect("within the window");
+        let to = self.bytes.len().min(from + usize::try_from(length).expect("a frame fits memory"));
+        Ok(self.bytes.slice(from..to))
+    }
+
+    fn read(&self, offset: u64, length: u64) -> Result<Bytes, StorageError> {
+        let wanted = length.min(self.file_bytes.saturating_sub(offset));
+        let mut buffer = vec![0; usize::try_from(wanted).expect("a frame fits memory")];
+        let got = self.file.read_at(&mut buffer, offset)?;
+        buffer.truncate(got);
+        Ok(buffer.into())
+    }
 }

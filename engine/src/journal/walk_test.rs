@@ -10,13 +10,12 @@ use std::sync::Arc;
 use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{Disk, OpenMode, SimDisk};
 
-use super::format::{FIRST_SEGMENT, LogEnd, SEGMENT_HEADER_BYTES, segment_path};
-use super::frame::Frame;
-use super::group::{GroupBlock, GroupKind, chain_low};
-use super::journal_test::{EMPTY, frames_after};
-use super::rig_test::end_of;
-use super::segment::SegmentHeader;
-use super::walk::Walker;
+use crate::journal::format::{
+    FIRST_SEGMENT, Frame, GroupBlock, GroupKind, LogEnd, SEGMENT_HEADER_BYTES, SegmentHeader, chain_low, segment_path,
+};
+use crate::journal::journal_test::{EMPTY, frames_after};
+use crate::journal::rig_test::end_of;
+use crate::journal::walk::Walker;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 const DIRECTORY: &str = "/";

@@ -1,3 +1,7 @@
+//! Works the queue off: by the journal's thread, or within the call that queued. Whoever finds nobody at it does all that
+//! waits, so one thread is at it at a time; the others' callbacks run on that thread. A caller that would only wait for
+//! its own frames writes them itself, which spares a commit of one thread the way to another thread and back.
+//!
 //! Writes groups: one positioned write and one sync each, the header of a fresh segment included.
 //!
 //! Only one writer exists; it is the only one that writes to segments. Its position pointers:
@@ -20,24 +24,215 @@
 //! and its number must fit, so that one from before a cut, or from an earlier life of the file, says nothing. Crash by
 //! crash: it is written after what it attests is durable, and not synced; absent, a witness is missing, which is no more
 //! than if the journal had never been idle. The rest of its block of the disk is the header, written as it is.
+//!
+//! Cuts: a block that says *everything that stood from here on is gone*, at the end of the last frame that stays.
+//!
+//! It is one unit within one sector, so it is there whole or not at all, and it carries a cut epoch above all before:
+//! whatever stands behind it, in this segment, in later ones or in recycled files, has a lower epoch and is never
+//! taken for a continuation again. Segments behind it become spares only after the block is durable.
 
 use std::io::IoSlice;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::JournalPosition;
-use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
+use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
+use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{
-    Geometry, LogEnd, SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, UNIT_BYTES, segment_path, span,
+    FRAME_HEADER_BYTES, Frame, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd, SECOND_ATTEST_OFFSET,
+    SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path, span,
 };
-use crate::journal::frame::{FRAME_HEADER_BYTES, Frame};
-use crate::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
-use crate::journal::run::Shared;
-use crate::journal::segment::SegmentHeader;
-use crate::journal::spare;
-use crate::journal::state::{Segment, Written};
+use crate::journal::state::{CutTarget, Dones, Segment, State, Taken, Work, Written, panicked};
+use crate::journal::{JournalOptions, spare};
 use crate::space::patience::Patience;
+
+/// The journal counts as idle after this long without work; then its end is attested.
+const IDLE: Duration = Duration::from_millis(50);
+
+pub(super) struct Shared {
+    pub disk: Arc<dyn Disk>,
+    pub directory: PathBuf,
+    pub options: JournalOptions,
+    pub geometry: Geometry,
+    pub state: Mutex<State>,
+    /// Locked before `state`, never after it.
+    pub writer: Mutex<Writer>,
+    /// The journal's thread waits here for work.
+    pub wake: Condvar,
+    /// The spare thread waits here for work, and the writer for a spare.
+    pub spare_wake: Condvar,
+    /// Whoever follows the end waits here: see `follow.rs`.
+    pub progress: Condvar,
+    /// What is done where the machine is short of space, open files or memory. The writer has the same.
+    pub patience: Arc<Patience>,
+}
+
+impl Shared {
+    /// Fails everything that waits and will come. `dones` are heard first.
+    fn poison(&self, error: &StorageError, dones: Dones) {
+        tracing::error!(%error, directory = %self.directory.display(), "the journal stops");
+        let later = self.state.lock().poison(error);
+        self.spare_wake.notify_all();
+        self.progress.notify_all();
+        dones.hear(Err(error));
+        later.hear(Err(error));
+    }
+
+    /// Does everything that waits, unless somebody is at it already: they do it. That may be a call further out, of which
+    /// this is a callback.
+    pub fn drain(&self) {
+        {
+            let mut state = self.state.lock();
+            if state.drainer.is_some() {
+                return;
+            }
+            state.drainer = Some(std::thread::current().id());
+        }
+        let guard = PoisonOnPanic(self);
+        loop {
+            {
+                let mut writer = self.writer.lock();
+                while step(self, &mut writer) {}
+            }
+            let mut state = self.state.lock();
+            if !state.has_work() {
+                state.drainer = None;
+                if state.closing {
+                    // The journal's thread waits for this before it attests the end.
+                    self.wake.notify_all();
+                    self.progress.notify_all();
+                }
+                guard.disarm();
+                return;
+            }
+        }
+    }
+}
+
+/// Does one piece of work; false when none waits.
+fn step(shared: &Shared, writer: &mut Writer) -> bool {
+    let taken = {
+        let mut state = shared.state.lock();
+        if state.poisoned.is_some() {
+            return false;
+        }
+        state.take(writer.offset, shared.options.max_group_bytes)
+    };
+    let Some(Taken { work, dones }) = taken else { return false };
+    match perform(shared, writer, work) {
+        Ok(()) => {
+            dones.hear(Ok(()));
+            if shared.options.fail_points.is_set("journal.acknowledge_before_sync")
+                && let Err(error) = writer.file.sync_data()
+            {
+                shared.poison(&error, Dones::default());
+            }
+        }
+        Err(error) => shared.poison(&error, dones),
+    }
+    true
+}
+
+fn perform(shared: &Shared, writer: &mut Writer, work: Work) -> Result<(), StorageError> {
+    match work {
+        Work::Group { frames, fresh } => {
+            let began = Instant::now();
+            let written = writer.write_group(shared, &frames, fresh)?;
+            let took = began.elapsed();
+            let mut state = shared.state.lock();
+            state.finish_group(&frames, written, took);
+            if !std::mem::replace(&mut state.unattested, true) {
+                // It sleeps until there is something to attest.
+                shared.wake.notify_one();
+            }
+            if state.followers > 0 {
+                shared.progress.notify_all();
+            }
+            // By the end of this segment the next one is to be ready.
+            state.spares.want();
+            if state.spares.has_task() {
+                shared.spare_wake.notify_all();
+            }
+        }
+        Work::InOrder(job) => {
+            job()?;
+            shared.state.lock().finish();
+        }
+        Work::Cut(target) => {
+            let written = writer.cut(&*shared.disk, &shared.directory, &target, &shared.options)?;
+            let gone = shared.state.lock().finish_cut(&target, written, writer.offset);
+            spare::retire_now(shared, &gone)?;
+        }
+        Work::Attest => {
+            let result = attest(shared, writer);
+            shared.state.lock().finish();
+            result?;
+        }
+        Work::Nothing => shared.state.lock().finish(),
+    }
+    Ok(())
+}
+
+fn attest(shared: &Shared, writer: &mut Writer) -> Result<(), StorageError> {
+    shared.state.lock().unattested = false;
+    if writer.can_attest() {
+        writer.attest()?;
+        shared.state.lock().stats.attests += 1;
+    }
+    Ok(())
+}
+
+/// Fails what waits if whoever works the queue off panics: nobody may wait for ever for a callback.
+struct PoisonOnPanic<'a>(&'a Shared);
+
+impl PoisonOnPanic<'_> {
+    /// It did not panic. (That the thread is panicking says nothing: it may commit something as it unwinds.)
+    fn disarm(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for PoisonOnPanic<'_> {
+    fn drop(&mut self) {
+        self.0.poison(&panicked(), Dones::default());
+    }
+}
+
+/// The journal's thread: works off what was only queued, and attests the end when nobody has written for a while.
+pub(super) fn run(shared: &Shared) {
+    loop {
+        shared.drain();
+        let mut state = shared.state.lock();
+        let working = state.poisoned.is_none();
+        if working && state.has_work() && state.drainer.is_none() {
+            continue;
+        }
+        let groups = state.stats.groups;
+        if state.closing && !(working && state.drainer.is_some()) {
+            if working && state.unattested {
+                state.attest();
+                drop(state);
+                shared.drain();
+            }
+            return;
+        }
+        if !working || !state.unattested {
+            shared.wake.wait(&mut state);
+        } else if shared.wake.wait_for(&mut state, IDLE).timed_out() && state.is_idle_since(groups) {
+            state.attest();
+        }
+    }
+}
+
+/// The thread that prepares spares.
+pub(super) fn run_spares(shared: &Shared) {
+    let guard = PoisonOnPanic(shared);
+    spare::run(shared);
+    guard.disarm();
+}
 
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 const _: () = assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES) && UNIT_BYTES <= BLOCK_BYTES);
@@ -251,4 +446,58 @@ fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
     }
     assert_eq!(missing, 0, "fewer than {count} bytes were written");
     ends.into_iter().rev().flatten().copied().collect()
+}
+
+impl Writer {
+    /// Makes a cut durable. Returns the bytes written, or `None` if nothing had to be: no frame after the target's
+    /// last was ever written.
+    pub fn cut(
+        &mut self,
+        disk: &dyn Disk,
+        directory: &Path,
+        target: &CutTarget,
+        options: &JournalOptions,
+    ) -> Result<Option<u64>, StorageError> {
+        if !self.must_cut && self.last == target.last {
+            return Ok(None);
+        }
+        assert!(target.offset <= self.geometry.limit(), "the last unit of a segment is kept free for cuts");
+        let position = self.geometry.position(target.segment, target.offset);
+        let end = JournalPosition(position.0 + UNIT_BYTES);
+        let block = GroupBlock {
+            kind: GroupKind::Cut,
+            number: self.number + 1,
+            epoch: self.epoch + 1,
+            attested: position,
+            position,
+            end,
+            first_index: target.last.next_index(),
+            frames: 0,
+            chain_low: chain_low(target.last.chain),
+        };
+        // A handle of its own if the cut goes back to an older segment; the sync covers whatever the kernel still
+        // holds of that file.
+        let path = segment_path(directory, target.segment);
+        let file = if target.segment == self.segment {
+            self.file.clone()
+        } else {
+            self.patience.persist(|| disk.open(&path, OpenMode::WriteBlocks))?
+        };
+        self.patience.persist(|| file.write_at(&[IoSlice::new(&block.encode())], target.offset))?;
+        if !options.fail_points.is_set("journal.truncation_not_synced") {
+            file.sync_data()?;
+        }
+        self.segment = target.segment;
+        self.file = file;
+        self.offset = target.offset + UNIT_BYTES;
+        self.number = block.number;
+        self.epoch = block.epoch;
+        self.attested = end;
+        self.last = target.last;
+        self.must_cut = false;
+        self.tail = None;
+        // Up to the block, not behind it: without the block the journal ends in the same place.
+        self.attest_again(position)?;
+        Ok(Some(UNIT_BYTES))
+    }
 }

@@ -51,18 +51,18 @@
 //! the reserve is used up, a frame that was accepted has no space after all. Then it waits: the journal tries again to
 //! make its segment, the checkpoint is tried again, and neither is a failure. Nothing of it is acknowledged meanwhile.
 
+pub(crate) mod patience;
+
+#[cfg(test)]
+mod space_test;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
-
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, OpenMode};
-
-pub(crate) mod patience;
-#[cfg(test)]
-mod space_test;
+use parking_lot::Mutex;
 
 /// The reserve grows by pieces of this many bytes.
 const PIECE_BYTES: u64 = 16 << 20;

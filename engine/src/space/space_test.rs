@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, SimDisk};
 
-use super::{DiskFull, Footprint, Reserve, Space, SpaceLevel, SpaceOptions};
+use crate::space::{DiskFull, Footprint, Reserve, Space, SpaceLevel, SpaceOptions};
 
 const OPTIONS: SpaceOptions = SpaceOptions { reserve_bytes: 1000, low_bytes: 100, high_bytes: 500 };
 

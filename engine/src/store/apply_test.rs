@@ -8,8 +8,8 @@ use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 use parking_lot::{Condvar, Mutex};
 
-use super::Applied;
 use crate::engine::rig_test::{append, commit, create};
+use crate::store::Applied;
 
 /// Holds up every read of a data file while it is closed.
 #[derive(Default)]

@@ -39,10 +39,9 @@ use calamus_disk::ids::PageNumber;
 use calamus_disk::{Disk, DiskFile, FileMap, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::PageSums;
-use super::recheck::Recheck;
+use crate::store::PageSums;
 use crate::store::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
-use crate::store::versions::PageBits;
+use crate::store::page_tables::{PageBits, Recheck};
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};

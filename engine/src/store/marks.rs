@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use calamus_disk::ids::{Digest, LogIndex, TxnId};
 use parking_lot::Mutex;
 
-use super::AppliedState;
+use crate::store::AppliedState;
 
 /// So many bytes of frames are applied between two marks.
 const MARK_EVERY_BYTES: u64 = 1 << 20;

@@ -1,8 +1,8 @@
 use bytes::Bytes;
 use calamus_disk::ids::{ClusterId, Digest, Generation, LogId, RaftId, TxnId};
 
-use super::meta::{NodeIdentity, NodeMeta};
 use crate::store::AppliedState;
+use crate::store::meta::{NodeIdentity, NodeMeta};
 
 fn example() -> NodeMeta {
     let checkpoint = AppliedState {

@@ -17,61 +17,81 @@
 //! Locks, in the order in which they are taken: the batch lock (one open batch; also held to drop staged versions and to
 //! decode, so that an open batch never sees pages change under it), then `head`, then the readers' registry, then a
 //! shard of the version table.
+//!
+//! The applied state, in a few numbers.
+//!
+//! The bound on memory for page versions, and who gives way when it is reached.
+//!
+//! | versions take | what happens |
+//! | --- | --- |
+//! | half of the bound | a checkpoint starts, which will drop what it has written |
+//! | all of it | no batch begins until a checkpoint has caught up, unless a reader is in the way |
+//! | one and a half times | readers that are in the way are expired |
+//!
+//! A reader is *in the way* when the finished checkpoint is its snapshot and the applied state is newer: then no
+//! checkpoint can go on until it is dropped. Any other reader holds up nothing: the next checkpoint goes to its snapshot
+//! and drops everything up to there, what only this reader sees included. So where checkpoints are the bottleneck,
+//! writers wait and readers live; where a reader is, writers do not wait for it, and it is expired. An expired reader
+//! that is still held, since it may hold slices of the map, makes writers wait, and in the end refuses them.
+//!
+//! Staged versions count like applied ones. Waiting for memory cannot hold up what frees it: whoever waits holds no lock
+//! and has no batch open, staged batches are applied or dropped by others, and what is applied a checkpoint writes. If
+//! nothing commits any more, the wait ends in an error. A batch is let in whole: a single one may take more than the
+//! bound, once nothing else is held.
+//!
+//! The store in use: asked for by every operation, changed when a seed takes its place.
 
 mod apply;
-pub(crate) mod current;
 pub mod damage;
 mod data_file;
-mod head;
+mod lanes;
 mod marks;
-mod memory;
 pub mod meta;
-mod new_pages;
-pub mod ops;
-mod proof;
-mod recheck;
+mod new_file;
+mod page_tables;
 pub mod record;
 pub mod slots;
-mod state;
-mod sums;
 pub mod versions;
-
-#[cfg(test)]
-mod meta_test;
-#[cfg(test)]
-mod record_test;
-#[cfg(test)]
-mod slots_test;
 
 #[cfg(test)]
 mod apply_test;
 #[cfg(test)]
-mod proof_test;
+mod meta_test;
+#[cfg(test)]
+mod new_file_test;
+#[cfg(test)]
+mod readers_test;
+#[cfg(test)]
+mod record_test;
+#[cfg(test)]
+mod slots_test;
+#[cfg(test)]
+mod versions_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
+use calamus_disk::Disk;
+use calamus_disk::ids::{Digest, Generation, LogId, PageNumber, Timeline, TxnId};
 use parking_lot::{Condvar, Mutex};
 
-pub(crate) use apply::image_at;
-pub use apply::{Applied, ApplyError, Published};
-pub(crate) use data_file::{DataFile, offset_of};
-pub use head::{BatchId, Head, StagedBatch, StagedState};
-pub(crate) use marks::{Mark, Marks};
-pub(crate) use new_pages::{AtOnce, NewPages};
-pub(crate) use proof::{NoProof, carried, digest_of_file};
-pub use state::{AppliedState, View};
-pub(crate) use sums::PageSums;
-
-use calamus_disk::Disk;
-use calamus_disk::ids::{Generation, PageNumber, TxnId};
-
-use crate::journal::Journal;
-use crate::store::versions::{Image, Readers, VersionTable};
+use crate::journal::{Journal, LogEnd};
+use crate::store::lanes::{AllLanes, Lanes};
+use crate::store::record::RecordHeader;
+use crate::store::versions::{Image, ReaderInfo, Readers, VersionTable};
 use crate::tree::alloc::Allocator;
 use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
+use crate::tree::page::superblock::Superblock;
 use crate::txn::Compaction;
+
+pub(crate) use apply::image_at;
+pub use apply::{Applied, ApplyError, BatchId, Head, Published, StagedBatch, StagedState};
+pub(crate) use data_file::{DataFile, offset_of};
+pub(crate) use marks::{Mark, Marks};
+pub(crate) use new_file::{AtOnce, NewPages, NoProof, carried, digest_of_file};
+pub(crate) use page_tables::PageSums;
 
 /// What a store counts; plain numbers since it was opened.
 #[derive(Default, Debug)]
@@ -238,3 +258,143 @@ impl PageSource for SnapshotPages<'_> {
         self.store.page_at(number, self.snapshot)
     }
 }
+
+/// A point in the log, and the state after it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct AppliedState {
+    /// The last applied entry; `None` before the first.
+    pub log_id: Option<LogId>,
+    /// The txn id of the state.
+    pub txn_id: TxnId,
+    /// The digest of its data pages.
+    pub digest: Digest,
+    /// The chain value after the last applied frame.
+    pub chain: u64,
+    /// The membership as of it, opaque, and the entry that set it.
+    pub membership: Option<(LogId, Bytes)>,
+    /// The wall time of the last record, in microseconds since 1970.
+    pub wall_time_micros: u64,
+}
+
+impl AppliedState {
+    /// The position in the log after the last applied frame.
+    #[must_use]
+    pub fn log_end(&self) -> LogEnd {
+        LogEnd { previous: self.log_id, chain: self.chain }
+    }
+
+    /// Whether a record changes this state, which is of `timeline`; else it is void. The one place where that is decided,
+    /// when applying, recovering, seeding and checking, on every node alike.
+    pub(crate) fn is_changed_by(&self, record: &RecordHeader, timeline: Timeline) -> bool {
+        record.builds_on(self) && record.timeline == timeline
+    }
+}
+
+/// What a snapshot shows: the state and its superblock.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The state.
+    pub applied: AppliedState,
+    /// Page 0 of it.
+    pub superblock: Superblock,
+}
+
+impl Store {
+    /// Versions beyond this many bytes expire readers that are in the way.
+    fn expiry_bytes(&self) -> usize {
+        self.limits.version_bytes.saturating_add(self.limits.version_bytes / 2)
+    }
+
+    /// Whether a batch may begin.
+    pub(crate) fn has_memory(&self) -> bool {
+        let bytes = self.versions.bytes();
+        bytes <= self.limits.version_bytes
+            || (bytes <= self.expiry_bytes() && self.in_the_way().is_some_and(|reader| !reader.expired))
+    }
+
+    /// The reader that holds checkpoints back.
+    pub(crate) fn in_the_way(&self) -> Option<ReaderInfo> {
+        self.readers.in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
+    }
+
+    /// Expires the readers that are in the way, if versions take too much.
+    pub(crate) fn relieve(&self) {
+        if self.versions.bytes() <= self.expiry_bytes() {
+            return;
+        }
+        for reader in self.readers.expire_in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire))) {
+            tracing::warn!(
+                snapshot = reader.txn_id.0, age = ?reader.age, opened_at = %reader.place,
+                "expired a reader: it holds checkpoints back, and page versions exceed their bound"
+            );
+        }
+    }
+
+    /// A checkpoint of this state is finished, and the versions that it wrote are dropped.
+    pub(crate) fn note_checkpoint(&self, txn_id: TxnId) {
+        self.checkpointed.store(txn_id.0, Ordering::Release);
+        self.relieve();
+    }
+
+    /// Tells those who wait for memory to look again.
+    pub(crate) fn notify_memory(&self) {
+        let _guard = self.memory_lock.lock();
+        self.memory_freed.notify_all();
+    }
+}
+
+/// A store as readers hold it. Each lane has a box of its own around the store: two threads that open readers count
+/// references in different cache lines.
+pub(crate) type ReadersStore = Arc<Arc<Store>>;
+
+/// The store in use.
+pub(crate) struct CurrentStore(Lanes<ReadersStore>);
+
+impl CurrentStore {
+    pub(crate) fn new(store: Store) -> Self {
+        let store = Arc::new(store);
+        Self(Lanes::new(|| Arc::new(store.clone())))
+    }
+
+    pub(crate) fn get(&self) -> Arc<Store> {
+        Arc::clone(&**self.0.mine().lock())
+    }
+
+    /// Does something with the store that no other store replaces before it is done. Must be quick, and must not ask for
+    /// the store.
+    pub(crate) fn with<T>(&self, work: impl FnOnce(&Store) -> T) -> T {
+        work(&self.0.mine().lock())
+    }
+
+    /// The store, for a reader.
+    pub(crate) fn for_reader(&self) -> ReadersStore {
+        self.0.mine().lock().clone()
+    }
+
+    /// Keeps everybody from asking for the store until the guard is dropped.
+    pub(crate) fn exclusive(&self) -> Exclusive<'_> {
+        Exclusive(self.0.lock_all())
+    }
+}
+
+/// Nobody else asks for the store.
+pub(crate) struct Exclusive<'a>(AllLanes<'a, ReadersStore>);
+
+impl Exclusive<'_> {
+    /// Puts another store in place.
+    pub(crate) fn replace(&mut self, store: Store) {
+        let store = Arc::new(store);
+        for lane in self.0.iter_mut() {
+            *lane = Arc::new(store.clone());
+        }
+    }
+}
+
+#[doc(hidden)]
+pub mod ops {
+    pub use super::record::{OperationKind, OperationView, ValueAt};
+    pub(crate) use super::record::{ValueRef, write_operation as write};
+}
+
+pub(crate) use crate::store as current;

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use calamus_disk::ids::TxnId;
 use calamus_disk::{Disk, SimDisk};
 
-use super::record::{RECORD_HEADER_BYTES, Record};
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::format::{Frame, FrameKind, Payload};
 use crate::store::ApplyError;
+use crate::store::record::{RECORD_HEADER_BYTES, Record};
 
 const LAST_TXN_OFFSET: usize = 24;
 const FREED_COUNT_OFFSET: usize = 80;

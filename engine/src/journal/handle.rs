@@ -10,22 +10,15 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use calamus_disk::{Disk, OpenMode};
 use parking_lot::{Condvar, Mutex};
 
-use crate::journal::cache::Cache;
-use crate::journal::dones::{Done, panicked};
 use crate::journal::format::{
-    FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, is_segment_size, segment_number,
-    segment_path, span, spare_path,
+    FIRST_SEGMENT, FRAME_HEADER_BYTES, Frame, Geometry, LogEnd, MAX_PAYLOAD_BYTES, MIN_SEGMENT_BYTES,
+    SEGMENT_HEADER_BYTES, SegmentHeader, is_segment_size, segment_number, segment_path, span, spare_path,
 };
-use crate::journal::frame::{FRAME_HEADER_BYTES, Frame, MAX_PAYLOAD_BYTES};
-use crate::journal::index::Index;
-use crate::journal::options::{JournalMode, JournalOptions};
-use crate::journal::reader;
-use crate::journal::run::{self, Shared};
-use crate::journal::scan::{self, Scan};
-use crate::journal::segment::{SegmentHeader, Zeroing, make_zeroed};
-use crate::journal::spare::{self, Spares};
-use crate::journal::state::{InOrder, JournalStats, Segment, State};
-use crate::journal::writer::Writer;
+use crate::journal::open::{self, Scan};
+use crate::journal::spare::{self, Spares, Zeroing, make_zeroed};
+use crate::journal::state::{Cache, Done, InOrder, Index, JournalStats, Segment, State, panicked};
+use crate::journal::writer::{self, Shared, Writer};
+use crate::journal::{JournalMode, JournalOptions, reader};
 use crate::space::Reserve;
 use crate::space::patience::{Patience, Shortage};
 
@@ -114,7 +107,7 @@ impl Journal {
     /// # Errors
     /// Those of the disk, and a first segment whose header cannot be read.
     pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: JournalOptions) -> Result<(Self, Scan), StorageError> {
-        let scan::Opened { scan, syncs, index, segments, writer, strays } = scan::open(&disk, directory)?;
+        let open::Opened { scan, syncs, index, segments, writer, strays } = open::open(&disk, directory)?;
         let kept_strays = if scan.damage.is_some() { strays.clone() } else { Vec::new() };
         let removed: &[u64] = if scan.damage.is_some() { &[] } else { &strays };
         let spares = spare::tidy(&*disk, directory, writer.geometry, removed)?;
@@ -149,7 +142,7 @@ impl Journal {
         });
         let journal = Self { inner: Arc::new(Inner { shared: shared.clone(), threads: Mutex::default() }) };
         if options.mode == JournalMode::Threaded {
-            for (name, body) in [("journal", run::run as fn(&Shared)), ("journal-spare", run::run_spares)] {
+            for (name, body) in [("journal", writer::run as fn(&Shared)), ("journal-spare", writer::run_spares)] {
                 let shared = shared.clone();
                 let thread = std::thread::Builder::new().name(name.into()).spawn(move || body(&shared));
                 // Dropped, the journal ends the one that was started.

@@ -7,11 +7,9 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::{BLOCK_BYTES, CrashChoice, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 
-use super::format::SEGMENT_HEADER_BYTES;
-use super::frame::FRAME_HEADER_BYTES;
-use super::group::GROUP_BLOCK_BYTES;
-use super::journal_test::{EMPTY, done, frames_after, small};
-use super::{Journal, JournalMode};
+use crate::journal::format::{FRAME_HEADER_BYTES, GROUP_BLOCK_BYTES, SEGMENT_HEADER_BYTES};
+use crate::journal::journal_test::{EMPTY, done, frames_after, small};
+use crate::journal::{Journal, JournalMode};
 
 /// Of each file, the block at `bad` cannot be read.
 struct BadDisk {

@@ -8,8 +8,8 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Disk, DiskFile, FileMap, OpenMode, write_in_folios, write_zeros_in_parts};
 use crate::error::StorageError;
+use crate::{Disk, DiskFile, FileMap, OpenMode, write_in_folios, write_zeros_in_parts};
 
 type Result<T> = std::result::Result<T, StorageError>;
 

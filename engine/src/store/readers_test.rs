@@ -1,12 +1,11 @@
 //! The registry under many threads: whatever they do when, a snapshot in use is never judged unneeded.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use calamus_disk::ids::TxnId;
 
-use super::readers::{Readers, Registration};
+use crate::store::versions::{Readers, Registration};
 
 const STATES: u64 = 400;
 

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::{Image, Readers, VersionTable};
+use crate::store::versions::{Image, Readers, VersionTable};
 use crate::tree::page::Page;
 
 fn image(mark: u8) -> Image {

@@ -15,8 +15,7 @@ use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::journal::JournalOptions;
 use crate::journal::format::{LogEnd, segment_path};
-use crate::journal::index::{Entry, Index};
-use crate::journal::state::{CutTarget, Segment};
+use crate::journal::state::{CutTarget, Entry, Index, Segment};
 use crate::journal::walk::{Damage, Walker};
 use crate::journal::writer::Writer;
 

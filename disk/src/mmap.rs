@@ -1,4 +1,5 @@
 //! The `unsafe` code of this crate: a shared map of a file, and the handler of faults in it.
+
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};

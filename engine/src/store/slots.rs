@@ -62,9 +62,13 @@
 //! older payload needs, pages are written up to a target, a vote is repeated without being saved. Until the newest is
 //! durable, the other slot may hold the only payload that is: so that one comes second. Written over itself a slot
 //! changes nothing on a disk that has it, and is the write that was under way on one that does not.
-
-mod part;
-mod survey;
+//!
+//! A sector of a slot: see [`super`].
+//!
+//! All of a file of two slots, for a look at a directory that no node has open: every part of both, in use or not.
+//!
+//! All parts are written when the file is made, and each is written whole or not at all. So every part is sound at any
+//! time, those too that no payload reaches; one that is not was changed by the disk.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -74,8 +78,6 @@ use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::space::patience::Shortage;
-use part::{PART_BYTES, PART_HEADER_BYTES, PART_PAYLOAD_BYTES, Part, encode};
-pub use survey::{SlotsSurvey, UnsoundPart};
 
 const SLOT_UNIT_BYTES: u64 = 4096;
 const _: () = assert!(SLOT_UNIT_BYTES.is_multiple_of(PART_BYTES as u64));
@@ -452,4 +454,158 @@ fn look(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
         return corrupted("no slot holds a payload that was ever written");
     }
     Ok(Look { payload, damage, sequence, slot })
+}
+
+const MAGIC: [u8; 4] = *b"CSLT";
+const FORMAT_VERSION: u16 = 3;
+/// The size of a part, in bytes: what a disk writes whole or not at all.
+const PART_BYTES: usize = 512;
+const PART_HEADER_BYTES: usize = 28;
+/// How much of a payload a part holds, in bytes.
+const PART_PAYLOAD_BYTES: usize = PART_BYTES - PART_HEADER_BYTES;
+const CRC_OFFSET: usize = 24;
+const _: () = assert!(CRC_OFFSET + 4 == PART_HEADER_BYTES);
+
+/// What a part says of the write that it belongs to: equal in all parts of one write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Part {
+    sequence: u64,
+    payload_bytes: u32,
+    payload_crc: u32,
+}
+
+impl Part {
+    const NEVER_WRITTEN: Self = Self { sequence: 0, payload_bytes: 0, payload_crc: 0 };
+
+    fn encode(&self, number: u16, payload: &[u8]) -> [u8; PART_BYTES] {
+        let mut bytes = [0; PART_BYTES];
+        bytes[0..4].copy_from_slice(&MAGIC);
+        bytes[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        bytes[6..8].copy_from_slice(&number.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.sequence.to_le_bytes());
+        bytes[16..20].copy_from_slice(&self.payload_bytes.to_le_bytes());
+        bytes[20..24].copy_from_slice(&self.payload_crc.to_le_bytes());
+        bytes[PART_HEADER_BYTES..PART_HEADER_BYTES + payload.len()].copy_from_slice(payload);
+        let crc = part_crc(&bytes);
+        bytes[CRC_OFFSET..PART_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8], number: u16) -> Result<Self, &'static str> {
+        let Some(bytes) = bytes.first_chunk::<PART_BYTES>() else { return Err("the file ends too early") };
+        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"));
+        if bytes[0..4] != MAGIC {
+            return Err("no slot magic");
+        }
+        if u16::from_le_bytes([bytes[4], bytes[5]]) != FORMAT_VERSION {
+            return Err("unknown format version");
+        }
+        if part_crc(bytes) != u32_at(CRC_OFFSET) {
+            return Err("it does not match its checksum");
+        }
+        if u16::from_le_bytes([bytes[6], bytes[7]]) != number {
+            return Err("it belongs elsewhere");
+        }
+        let sequence = u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes"));
+        Ok(Self { sequence, payload_bytes: u32_at(16), payload_crc: u32_at(20) })
+    }
+}
+
+fn part_crc(bytes: &[u8; PART_BYTES]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&bytes[..CRC_OFFSET]);
+    hasher.update(&bytes[PART_HEADER_BYTES..]);
+    hasher.finalize()
+}
+
+/// The parts of a payload, one behind the other; one part at least. The first has this number.
+fn encode(first_number: u16, sequence: u64, payload: &[u8]) -> Vec<u8> {
+    let payload_bytes = u32::try_from(payload.len()).expect("slots are small");
+    let part = Part { sequence, payload_bytes, payload_crc: crc32fast::hash(payload) };
+    if payload.is_empty() {
+        return part.encode(first_number, payload).to_vec();
+    }
+    let pieces = (first_number..).zip(payload.chunks(PART_PAYLOAD_BYTES));
+    pieces.flat_map(|(number, piece)| part.encode(number, piece)).collect()
+}
+
+/// A part that is not what was written.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UnsoundPart {
+    /// Where its slot begins in the file, in bytes.
+    pub slot_offset: u64,
+    /// Where it begins in the file, in bytes.
+    pub offset: u64,
+    /// Which slot, and what is wrong with it.
+    pub what: String,
+}
+
+/// What stands in a file of two slots.
+#[derive(Clone, Debug)]
+pub struct SlotsSurvey {
+    /// The newest payload, or why it is lost.
+    pub newest: Result<Look, StorageError>,
+    /// Parts that are not sound.
+    pub unsound: Vec<UnsoundPart>,
+}
+
+impl SlotsSurvey {
+    /// Reads the file, and changes nothing.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    ///
+    /// # Panics
+    /// When the slot size is not a multiple of 4096.
+    pub fn read(disk: &dyn Disk, path: &Path, slot_bytes: u64) -> Result<Self, StorageError> {
+        check_slot_size(slot_bytes);
+        let file = disk.open(path, OpenMode::Read)?;
+        let mut unsound = Vec::new();
+        for slot in 0..2 {
+            let slot_offset = slot * slot_bytes;
+            for number in 0..parts_of(slot_bytes) {
+                let mut bytes = [0; PART_BYTES];
+                let offset = slot_offset + u64::from(number) * PART_BYTES as u64;
+                let got = file.read_at(&mut bytes, offset)?;
+                if let Err(what) = Part::decode(&bytes[..got], first_part(slot, slot_bytes) + number) {
+                    let what = format!("slot {slot}: part {number}: {what}");
+                    unsound.push(UnsoundPart { slot_offset, offset, what });
+                }
+            }
+        }
+        let (end, slot_offset) = (file.len()?, 2 * slot_bytes);
+        if end > slot_offset {
+            unsound.push(UnsoundPart { slot_offset, offset: slot_offset, what: format!("the file has {end} bytes") });
+        }
+        Ok(Self { newest: look(&*file, slot_bytes), unsound })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use calamus_disk::SimDisk;
+
+    #[test]
+    fn every_byte_of_both_slots_is_looked_at() {
+        const SLOT_BYTES: u64 = 4096;
+        let (disk, path) = (SimDisk::new(1), Path::new("/slots"));
+        let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, b"first").expect("works");
+        slots.write(&[7; 1000]).expect("works");
+        let survey = || SlotsSurvey::read(&disk, path, SLOT_BYTES).expect("the disk works");
+        assert_eq!(survey().unsound, Vec::new());
+        for offset in (0..2 * SLOT_BYTES).step_by(97) {
+            disk.flip_bit(path, offset, 3);
+            let found = survey();
+            assert_eq!(found.unsound.len(), 1, "byte {offset}");
+            let part = &found.unsound[0];
+            assert!(offset - part.offset < 512, "byte {offset}: {part:?}");
+            assert_eq!(part.slot_offset, offset / SLOT_BYTES * SLOT_BYTES, "byte {offset}: {part:?}");
+            let newest = found.newest.expect("the other slot has it");
+            assert_eq!(newest.payload, [7; 1000]);
+            // The payload has three parts.
+            assert_eq!(newest.damage.is_some(), offset % SLOT_BYTES < 3 * 512, "byte {offset}");
+            disk.flip_bit(path, offset, 3);
+        }
+    }
 }

@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
-use super::DiskFile;
+use crate::DiskFile;
 use crate::error::StorageError;
 
 /// So many pieces wait for the thread at most.

@@ -12,9 +12,18 @@
 //!
 //! It takes 8 bytes for each page, a thousandth of the file, in leaves of 8 KiB that come into being when they are first
 //! used.
+//!
+//! One bit per page, readable without a lock.
+//!
+//! When a mapped page is verified again.
+//!
+//! The kernel may evict a verified page and read it back rotten, and tells no one. A leader that changed such a page would seal
+//! the damage under a new checksum, and all followers would stop at its frame, because their sound pages give another one. So a
+//! verification holds only for [`PERIOD_MILLIS`]: a page in use stays in memory that long, and hot pages cost little.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use calamus_disk::ids::{Digest, PageNumber};
 
@@ -100,6 +109,82 @@ impl PageSums {
             }
         }
         (digest, unknown)
+    }
+}
+
+const BITS_PER_CHUNK: usize = 1 << 16;
+const CHUNKS: usize = 1 << 16;
+const _: () = assert!(BITS_PER_CHUNK * CHUNKS == 1 << u32::BITS, "every page number has its bit");
+
+type Chunk = [AtomicU64; BITS_PER_CHUNK / 64];
+
+/// A set of page numbers. Chunks of 64 Ki pages (512 MiB of data) come into being when first set.
+pub struct PageBits {
+    chunks: Box<[OnceLock<Box<Chunk>>]>,
+}
+
+impl Default for PageBits {
+    fn default() -> Self {
+        Self { chunks: (0..CHUNKS).map(|_| OnceLock::new()).collect() }
+    }
+}
+
+impl PageBits {
+    fn place(number: PageNumber) -> (usize, usize, u64) {
+        let number = number.0 as usize;
+        (number / BITS_PER_CHUNK, number % BITS_PER_CHUNK / 64, 1 << (number % 64))
+    }
+
+    /// Whether the page is in the set.
+    #[must_use]
+    pub fn contains(&self, number: PageNumber) -> bool {
+        let (chunk, word, mask) = Self::place(number);
+        self.chunks[chunk].get().is_some_and(|words| words[word].load(Ordering::Acquire) & mask != 0)
+    }
+
+    /// Puts the page into the set.
+    pub fn insert(&self, number: PageNumber) {
+        let (chunk, word, mask) = Self::place(number);
+        let words = self.chunks[chunk].get_or_init(|| Box::new([const { AtomicU64::new(0) }; BITS_PER_CHUNK / 64]));
+        words[word].fetch_or(mask, Ordering::Release);
+    }
+
+    /// Takes the page out of the set.
+    pub fn remove(&self, number: PageNumber) {
+        let (chunk, word, mask) = Self::place(number);
+        if let Some(words) = self.chunks[chunk].get() {
+            words[word].fetch_and(!mask, Ordering::Release);
+        }
+    }
+}
+
+const PERIOD_MILLIS: u128 = 8;
+/// Pages that share a slot are only verified more often.
+const SLOTS: usize = 1024;
+
+/// The pages that were verified in the current period.
+pub(super) struct Recheck {
+    began: Instant,
+    /// The period, counted from 1, in the upper half of each, and the page number in the lower.
+    slots: Box<[AtomicU64]>,
+}
+
+impl Recheck {
+    pub(super) fn new() -> Self {
+        Self { began: Instant::now(), slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect() }
+    }
+
+    /// Whether the page was found sound in this period, or `verify` finds it so now.
+    pub(super) fn passes(&self, number: PageNumber, verify: impl FnOnce() -> bool) -> bool {
+        let period = (self.began.elapsed().as_millis() / PERIOD_MILLIS + 1) as u64;
+        let (slot, stamp) = (&self.slots[number.0 as usize % SLOTS], period << 32 | u64::from(number.0));
+        if slot.load(Ordering::Relaxed) != stamp {
+            if !verify() {
+                return false;
+            }
+            slot.store(stamp, Ordering::Relaxed);
+        }
+        true
     }
 }
 

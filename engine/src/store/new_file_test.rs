@@ -8,8 +8,8 @@ use std::sync::Arc;
 use calamus_disk::ids::{Digest, PageNumber};
 use calamus_disk::{Disk, DiskFile, Fault, OpenMode, SimDisk, Trouble};
 
-use super::data_file::offset_of;
-use super::proof::*;
+use crate::store::data_file::offset_of;
+use crate::store::new_file::*;
 use crate::tree::page::{Page, checksum};
 
 /// A file of so many pages, of which every seventh is free, and its digest.

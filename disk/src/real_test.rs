@@ -1,0 +1,82 @@
+
+use super::*;
+
+/// What a file system without holes says, given to the code that hears it.
+#[test]
+fn where_no_hole_can_be_punched_zeros_are_written() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("file");
+    for error in [Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM] {
+        let bytes: Vec<u8> = (0..9 << 20).map(|at| (at % 251) as u8 + 1).collect();
+        std::fs::write(&path, &bytes).expect("written");
+        let file = RealDisk::open_file(&path, OpenMode::Write).expect("open");
+        file.write_unless_punched(8192, 5 << 20, Err(error)).expect("zeros instead");
+        file.write_unless_punched((9 << 20) - 100, 1 << 20, Err(error)).expect("zeros instead");
+        let mut expected = bytes;
+        expected[8192..8192 + (5 << 20)].fill(0);
+        expected[(9 << 20) - 100..].fill(0);
+        assert!(std::fs::read(&path).expect("readable") == expected, "{error}: and no byte longer");
+    }
+    let file = RealDisk::open_file(&path, OpenMode::Write).expect("open");
+    file.write_unless_punched(0, 100, Err(Errno::IO)).expect_err("a disk that fails is no such file system");
+}
+
+#[test]
+fn a_map_leaves_half_of_the_addresses_that_can_be_had() {
+    let had = |limit: u64, kind: io::ErrorKind| {
+        map_what_can_be_had(1 << 40, |length| if length <= limit { Ok(length) } else { Err(kind.into()) })
+    };
+    assert_eq!(had(1 << 40, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 40));
+    assert_eq!(had(500_000_000 << 10, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 37));
+    assert_eq!(had(3 << 30, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 30));
+    assert_eq!(had(1 << 30, io::ErrorKind::OutOfMemory).expect("no failure"), None);
+    had(0, io::ErrorKind::PermissionDenied).expect_err("another matter");
+    let none = map_what_can_be_had(1 << 40, |_| Err::<(), _>(Errno::NODEV.into()));
+    assert_eq!(none.expect("no failure"), None);
+}
+
+/// Calls that take 1, 2, 3... bytes, every third of them interrupted.
+fn pieces() -> impl FnMut(usize) -> Result<usize, Error> {
+    let mut call = 0;
+    move |most| {
+        call += 1;
+        if call % 3 == 0 { Err(ErrorKind::Interrupted.into()) } else { Ok(most.min(call)) }
+    }
+}
+
+#[test]
+fn what_is_taken_in_pieces_is_whole_for_the_caller() {
+    let file: Vec<u8> = (0..100).collect();
+    let mut piece = pieces();
+    let mut buffer = [0; 60];
+    let got = read_fully(&mut buffer, 10, |buffer, at| {
+        let at = at as usize;
+        let taken = piece(buffer.len().min(file.len() - at))?;
+        buffer[..taken].copy_from_slice(&file[at..at + taken]);
+        Ok(taken)
+    });
+    assert_eq!((got.expect("no error"), &buffer[..]), (60, &file[10..70]));
+
+    let (mut piece, mut written) = (pieces(), Vec::new());
+    let parts = [IoSlice::new(&[]), IoSlice::new(&file[..33]), IoSlice::new(&[]), IoSlice::new(&file[33..])];
+    let done = write_fully(&parts, 5, |parts, at| {
+        assert_eq!(at, 5 + written.len() as u64);
+        let taken = piece(parts[0].len())?;
+        written.extend_from_slice(&parts[0][..taken]);
+        Ok(taken)
+    });
+    assert!(done.is_ok() && written == file);
+}
+
+#[test]
+fn an_error_says_where_and_nothing_is_tried_again() {
+    let mut calls = 0;
+    let failed = read_fully(&mut [0; 10], 100, |_, _| {
+        calls += 1;
+        if calls == 1 { Ok(4) } else { Err(ErrorKind::Other.into()) }
+    });
+    assert_eq!((failed.expect_err("it failed").0, calls), (104, 2));
+    let (at, error) = write_fully(&[IoSlice::new(&[1; 10])], 7, |_, _| Ok(0)).expect_err("nothing was taken");
+    assert_eq!((at, error.kind()), (7, ErrorKind::WriteZero));
+    assert_eq!(read_fully(&mut [0; 10], 0, |_, _| Ok(0)).expect("the end"), 0);
+}

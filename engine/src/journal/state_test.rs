@@ -1,0 +1,76 @@
+
+use super::*;
+use crate::journal::format::{FrameKind, Payload};
+use bytes::Bytes;
+use calamus_disk::ids::LogId;
+
+fn filled() -> Index {
+    let mut index = Index::new(LogEnd { previous: Some(LogId::new(1, 9)), chain: 90 });
+    for (term, at) in [(1, 10), (1, 11), (3, 12), (3, 13), (7, 14)] {
+        index.push(LogId::new(term, at), Entry { position: JournalPosition(at * 64), chain: at * 10, bytes: 72 });
+    }
+    index
+}
+
+#[test]
+fn terms_chains_and_ends() {
+    let mut index = filled();
+    let ids = |index: &Index| (8..16).filter_map(|at| index.log_id(LogIndex(at))).collect::<Vec<_>>();
+    let all: Vec<LogId> = [(1, 9), (1, 10), (1, 11), (3, 12), (3, 13), (7, 14)].map(|(t, i)| LogId::new(t, i)).into();
+    assert_eq!(ids(&index), all);
+    assert_eq!(index.chain(LogIndex(9)), Some(90));
+    index.purge(LogEnd { previous: Some(LogId::new(3, 12)), chain: 120 });
+    assert_eq!(ids(&index), all[3..]);
+    index.truncate_after(Some(LogId::new(3, 13)));
+    assert_eq!(ids(&index), all[3..5]);
+    assert_eq!(index.end(), LogEnd { previous: Some(LogId::new(3, 13)), chain: 130 });
+    index.truncate_after(Some(LogId::new(3, 12)));
+    assert_eq!(index.end(), index.start());
+    assert_eq!(index.log_id(LogIndex(13)), None);
+    index.push(LogId::new(4, 13), Entry { position: JournalPosition(0), chain: 1, bytes: 72 });
+    assert_eq!(index.log_id(LogIndex(13)), Some(LogId::new(4, 13)));
+}
+
+#[test]
+#[should_panic(expected = "does not follow")]
+fn a_gap_is_a_broken_invariant() {
+    filled().push(LogId::new(7, 16), Entry { position: JournalPosition(0), chain: 0, bytes: 72 });
+}
+
+#[test]
+#[should_panic(expected = "is below that of")]
+fn a_term_never_goes_down() {
+    filled().push(LogId::new(6, 15), Entry { position: JournalPosition(0), chain: 0, bytes: 72 });
+}
+
+fn cache_of(indexes: std::ops::Range<u64>, bound_bytes: usize) -> Cache {
+    let mut cache = Cache::new(bound_bytes);
+    for index in indexes {
+        cache.push(Frame::encode(FrameKind::Blank, LogId::new(1, index), None, 0, Payload::new(Bytes::new())));
+    }
+    cache
+}
+
+#[test]
+fn evicts_the_oldest_durable_frames_only() {
+    let mut cache = cache_of(5..10, 72 * 2);
+    cache.evict(None);
+    assert_eq!(cache.first_index(), Some(LogIndex(5)));
+    cache.evict(Some(LogIndex(6)));
+    assert_eq!(cache.first_index(), Some(LogIndex(7)));
+    cache.evict(Some(LogIndex(9)));
+    assert_eq!(cache.first_index(), Some(LogIndex(8)));
+    assert_eq!(cache.get(LogIndex(7)), None);
+    assert_eq!(cache.get(LogIndex(9)).map(Frame::log_id), Some(LogId::new(1, 9)));
+    assert_eq!(cache.bytes, 144);
+}
+
+#[test]
+fn cut_and_purge() {
+    let mut cache = cache_of(5..10, 1 << 20);
+    cache.truncate_from(LogIndex(8));
+    cache.drop_below(LogIndex(6));
+    assert_eq!((cache.first_index(), cache.bytes), (Some(LogIndex(6)), 144));
+    cache.truncate_from(LogIndex(0));
+    assert_eq!((cache.first_index(), cache.bytes), (None, 0));
+}
