@@ -1,4 +1,4 @@
-// Runs at the end of a copy of the page; what it found goes into a <meta name="look">, which `look` reads.
+// Checks the rendered report, and stores the result in a <meta name="look"> for the script `look`.
 (() => {
   const wrong = [];
   const check = (holds, what) => { if (!holds) wrong.push(what); };
@@ -31,21 +31,21 @@
     check(svg.querySelectorAll("line.mark.fault").length > 0, `${name}: no fault is marked`);
     const strips = [...svg.querySelectorAll("rect.leader")];
     roles += strips.length;
-    check(strips.length > 0, `${name}: nobody leads`);
-    check(strips.some((strip) => box(strip).width > 5), `${name}: who leads cannot be seen`);
+    check(strips.length > 0, `${name}: no leader is shown`);
+    check(strips.some((strip) => box(strip).width > 5), `${name}: the leader's strip is too narrow`);
     for (const text of svg.querySelectorAll("text")) {
       const at = box(text);
       check(at.width === 0 || (at.left >= inside.left - 2 && at.right <= inside.right + 2),
         `${name}: "${text.textContent}" is cut off`);
     }
-    // Names of rows and their numbers must not lie on each other.
+    // Row titles and axis labels must not overlap.
     const labels = [...svg.querySelectorAll("text:not(.tag)")].map((text) => [text.textContent, box(text)]);
     for (let i = 0; i < labels.length; i += 1) {
       for (let j = i + 1; j < labels.length; j += 1) {
         const [a, b] = [labels[i][1], labels[j][1]];
         const over = Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1
           && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 2;
-        check(!over, `${name}: "${labels[i][0]}" lies on "${labels[j][0]}"`);
+        check(!over, `${name}: "${labels[i][0]}" overlaps "${labels[j][0]}"`);
       }
     }
   }

@@ -1,15 +1,15 @@
-//! JSON documents of 1 KiB to 4 MiB from a seed.
+//! Generates JSON documents of 1 KiB to 4 MiB from a seed.
 //!
-//! Contract: the document with a number is a function of seed and number alone: the same on every machine and in every run,
-//! whatever was generated before it. So a reader can check a value that it finds without having kept it. Sizes are exact to the
-//! byte and roughly log-normal, as those of stored documents are: about half of them below 9 KiB, one in a few hundred above 1 MiB.
+//! A document depends only on the seed and its number, on every machine and in every run. A reader can therefore verify
+//! a value without having stored it. Sizes are roughly log-normal, like those of real documents: about half are below 9
+//! KiB, and one in a few hundred is above 1 MiB.
 //!
-//! No generator of a crate is used, whose stream may change with its version, and no function of the C library, which may
-//! differ in the last bit between machines: only integers, and additions and products of floats.
+//! To stay reproducible, the generator uses only integers and basic float arithmetic. A crate's random stream may
+//! change between versions, and C library functions may round differently between machines.
 
-/// The least size of a document, in bytes.
+/// The minimum size of a document, in bytes.
 pub const LEAST_BYTES: usize = 1 << 10;
-/// The greatest size of a document, in bytes.
+/// The maximum size of a document, in bytes.
 pub const MOST_BYTES: usize = 4 << 20;
 /// log2 of the median size.
 const MEDIAN_LOG2: f64 = 13.0;
@@ -21,13 +21,13 @@ const SPREAD_LOG2: f64 = 2.5;
 pub struct Document {
     /// Its number, from 0.
     pub number: u64,
-    /// Its key: also its field `id`. In order of the numbers.
+    /// The key, which is also the field `id`. Keys sort by document number.
     pub id: String,
-    /// One JSON object without line ends.
+    /// A JSON object on one line.
     pub bytes: Vec<u8>,
 }
 
-/// All documents of a seed in order, without end; only the one that is asked for is made.
+/// An endless, lazy iterator over the documents of a seed.
 #[derive(Clone, Debug)]
 pub struct Documents {
     seed: u64,
@@ -35,12 +35,12 @@ pub struct Documents {
 }
 
 impl Documents {
-    /// From document 0 on.
+    /// Starts at document 0.
     pub fn new(seed: u64) -> Documents {
         Documents { seed, next: 0 }
     }
 
-    /// From this document on.
+    /// Starts at document `number`.
     pub fn starting_at(seed: u64, number: u64) -> Documents {
         Documents { seed, next: number }
     }
@@ -61,7 +61,7 @@ pub fn id(number: u64) -> String {
     format!("doc-{number:012}")
 }
 
-/// The size of the document with this number, in bytes, without making it.
+/// Computes a document's size in bytes without generating it.
 pub fn size(seed: u64, number: u64) -> usize {
     draw_size(&mut Random::new(seed, number))
 }
@@ -81,17 +81,17 @@ pub fn document(seed: u64, number: u64) -> Document {
     }
     text.push_str(r#"],"body":""#);
     const END: &str = "\"}";
-    assert!(text.len() + END.len() <= LEAST_BYTES, "the fixed part must fit into the least document");
+    assert!(text.len() + END.len() <= LEAST_BYTES, "the fixed part must fit into the smallest document");
     fill(&mut text, size - END.len(), &mut random);
     text.push_str(END);
     assert_eq!(text.len(), size, "sizes are exact");
     Document { number, id, bytes: text.into_bytes() }
 }
 
-/// Words up to this length in bytes; the last one may be cut (they are ASCII).
+/// Appends words until `text` has `length` bytes. The words are ASCII, so the last one can be truncated anywhere.
 fn fill(text: &mut String, length: usize, random: &mut Random) {
     while text.len() < length {
-        // One draw gives several words: megabytes of text must not cost seconds.
+        // Take several words from each random number, to generate megabytes quickly.
         let mut draw = random.next();
         for _ in 0..10 {
             text.push_str(WORDS[(draw % WORDS.len() as u64) as usize]);
@@ -113,7 +113,7 @@ fn draw_size(random: &mut Random) -> usize {
         if !(10.0..22.0).contains(&log2) {
             continue;
         }
-        // 2 to the power of log2, with a straight line between whole powers.
+        // Approximate 2^log2 by linear interpolation between integer powers.
         let whole = log2 as u32;
         let size = (1_u64 << whole) as f64 * (1.0 + (log2 - f64::from(whole)));
         let size = size as usize;
@@ -124,7 +124,7 @@ fn draw_size(random: &mut Random) -> usize {
 
 const KINDS: [&str; 6] = ["order", "invoice", "message", "profile", "report", "page"];
 const AUTHORS: [&str; 8] = ["Ana", "Björn", "Chloé", "Дарья", "Ελένη", "Fatima", "健太", "Zoë"];
-/// 64 of them: so ten fit into one draw of 64 bits.
+/// With 64 words, one 64-bit number selects ten of them.
 const WORDS: [&str; 64] = [
     "about", "after", "again", "along", "amber", "angle", "apple", "badge", "basin", "beach", "birch", "board",
     "bread", "brick", "brook", "cabin", "candle", "carbon", "cedar", "chalk", "cloud", "coast", "copper", "cotton",
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_seed_never_change() {
-        // FNV-1a over the first documents: a change here breaks whoever kept a seed.
+        // FNV-1a over the first documents. A different hash means that saved seeds no longer reproduce their data.
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for byte in Documents::new(42).take(50).flat_map(|document| document.bytes) {
             hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
@@ -207,7 +207,7 @@ mod tests {
         assert!((20..200).contains(&large), "{large} of 20,000 above 1 MiB");
         assert!(*sizes.last().unwrap() > 3 << 20, "the largest of 20,000 is near the bound");
         let mean = sizes.iter().sum::<usize>() / sizes.len();
-        assert!(mean > 2 * median, "the tail carries the weight: mean {mean}, median {median}");
+        assert!(mean > 2 * median, "the distribution must have a heavy tail: mean {mean}, median {median}");
     }
 
     #[test]

@@ -1,32 +1,33 @@
-//! Whether a history can be what a correct database answered.
+//! Decides whether a correct database could have produced a history. There are three conclusions:
 //!
-//! Contract:
+//! 1. **Violation**: no order of the operations explains the responses. The result includes the evidence.
+//! 2. **Ok**: some order explains every response and respects real time. This proves the history correct, not the
+//!    database.
+//! 3. **Undecided**: for example, the checker ran out of time or memory. This never counts as a pass.
 //!
-//! 1. **A violation is a proof.** It is said only when no order of the operations explains what was answered; it comes with
-//!    what a person needs to see it.
-//! 2. **Good is a proof, too**, of the history, not of the database: an order exists that explains every answer, and that
-//!    contradicts no moment.
-//! 3. **What was not decided is not good.** When a bound of time or memory is reached, the verdict says so.
-//!
-//! Two checkers. [`linearizable`] takes operations on single keys, each key by itself, since linearizability is local (Herlihy
-//! and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", TOPLAS 1990). [`transactions`] takes
-//! transactions over several lists and asks for strict serializability.
+//! [`linearizable`] checks operations on single keys. It checks each key separately, because linearizability is a local
+//! property (Herlihy and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", TOPLAS 1990).
+//! [`transactions`] checks transactions on several lists for strict serializability.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `verdict` | what a checker says, and its bounds |
-//! | `keys/` | linearizability by search |
-//! | `transactions/` | strict serializability by cycles |
+//! | `conclusion` | a checker's result and resource limits |
+//! | `keys/` | linearizability, by search |
+//! | `transactions/` | strict serializability, by cycle detection |
 
+mod conclusion;
 mod keys;
 mod transactions;
-mod verdict;
 
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
 mod stateright_test;
 
+pub use conclusion::{Bounds, Conclusion, Undecided};
 pub use keys::{KeyViolation, Stuck, linearizable};
 pub use transactions::{Anomaly, CycleEdge, CycleKind, Dependency, TransactionViolation, transactions};
-pub use verdict::{Bounds, Undecided, Verdict};
+
+#[doc(hidden)]
+#[deprecated(note = "use `Conclusion`")]
+pub use conclusion::Conclusion as Verdict;

@@ -1,4 +1,4 @@
-//! A simulated database that is correct, and clients that ask it: histories from a seed, for tests.
+//! Generates test histories from a seed, by simulating a correct database and its clients.
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -9,70 +9,70 @@ use crate::history::{
     TransactionResult, TxnId, Value,
 };
 
-/// What is simulated.
+/// A sequential model of a database.
 pub(super) trait Database {
     type Call: Call;
 
-    /// A call that makes sense now.
+    /// Draws a random call that suits the current state.
     fn draw(&mut self, random: &mut StdRng) -> Self::Call;
-    /// The call takes effect.
+    /// Applies a call and returns its result.
     fn take_effect(&mut self, call: &Self::Call) -> <Self::Call as Call>::Returned;
 }
 
-/// How clients and network behave. Odds are for each operation, but `late` for each step.
+/// The size of a history and its fault probabilities.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub(super) clients: usize,
     pub(super) operations: usize,
-    /// The outcome is unknown; the operation takes effect later, or never.
+    /// The probability that an operation's outcome is unknown. It then takes effect later, or never.
     pub(super) unknown: f64,
-    /// It fails, and does not take effect.
+    /// The probability that an operation fails without effect.
     pub(super) failed: f64,
-    /// One of the unknown operations takes effect.
+    /// The probability per step that one unknown operation takes effect.
     pub(super) late: f64,
 }
 
-struct UnderWay<C: Call> {
+struct InFlight<C: Call> {
     operation: Operation<C>,
     returned: Option<C::Returned>,
 }
 
-/// The history of a life with this seed. Its moments count steps.
+/// Generates the history of one seed. Its moments are step numbers.
 pub(super) fn simulate<D: Database>(seed: u64, mut database: D, shape: Shape) -> Vec<Operation<D::Call>> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut under_way: Vec<Option<UnderWay<D::Call>>> = (0..shape.clients).map(|_| None).collect();
-    let mut adrift: Vec<D::Call> = Vec::new();
+    let mut in_flight: Vec<Option<InFlight<D::Call>>> = (0..shape.clients).map(|_| None).collect();
+    let mut delayed: Vec<D::Call> = Vec::new();
     let mut done = Vec::new();
     let mut begun = 0;
     for moment in 1.. {
-        if let Some(place) = (0..adrift.len()).choose(&mut random).filter(|_| random.random_bool(shape.late)) {
-            let call = adrift.swap_remove(place);
+        if let Some(place) = (0..delayed.len()).choose(&mut random).filter(|_| random.random_bool(shape.late)) {
+            let call = delayed.swap_remove(place);
             database.take_effect(&call);
         }
         let client = random.random_range(0..shape.clients);
-        match under_way[client].take() {
+        match in_flight[client].take() {
             None if begun < shape.operations => {
                 begun += 1;
                 let (client_id, call) = (ClientId(client as u32), database.draw(&mut random));
                 let (invoked, ended, outcome) = (Moment(moment), None, Outcome::Unknown);
                 let operation = Operation { client: client_id, invoked, ended, call, outcome };
-                under_way[client] = Some(UnderWay { operation, returned: None });
+                in_flight[client] = Some(InFlight { operation, returned: None });
             }
-            None if under_way.iter().all(Option::is_none) => break,
+            None if in_flight.iter().all(Option::is_none) => break,
             None => {}
-            Some(UnderWay { mut operation, returned: None }) => {
+            Some(InFlight { mut operation, returned: None }) => {
                 if random.random_bool(shape.unknown) {
-                    adrift.push(operation.call.clone());
+                    delayed.push(operation.call.clone());
                     done.push(operation);
                 } else if random.random_bool(shape.failed) {
                     (operation.ended, operation.outcome) = (Some(Moment(moment)), Outcome::Failed);
                     done.push(operation);
                 } else {
                     let returned = Some(database.take_effect(&operation.call));
-                    under_way[client] = Some(UnderWay { operation, returned });
+                    in_flight[client] = Some(InFlight { operation, returned });
                 }
             }
-            Some(UnderWay { mut operation, returned: Some(returned) }) => {
+            Some(InFlight { mut operation, returned: Some(returned) }) => {
                 (operation.ended, operation.outcome) = (Some(Moment(moment)), Outcome::Ok(returned));
                 done.push(operation);
             }
@@ -82,16 +82,16 @@ pub(super) fn simulate<D: Database>(seed: u64, mut database: D, shape: Shape) ->
 }
 
 /// Keys with values.
-pub(super) struct Keys {
+pub(super) struct KeyModel {
     values: Vec<Option<Value>>,
-    /// Values are below this number, or each one is new.
+    /// If set, values are below this number and repeat. Otherwise every value is unique.
     few: Option<u64>,
     next: u64,
 }
 
-impl Keys {
-    pub(super) fn new(keys: usize, few: Option<u64>) -> Keys {
-        Keys { values: vec![None; keys], few, next: 0 }
+impl KeyModel {
+    pub(super) fn new(keys: usize, few: Option<u64>) -> KeyModel {
+        KeyModel { values: vec![None; keys], few, next: 0 }
     }
 
     fn draw_value(&mut self, random: &mut StdRng) -> Value {
@@ -100,7 +100,7 @@ impl Keys {
     }
 }
 
-impl Database for Keys {
+impl Database for KeyModel {
     type Call = KeyCall;
 
     fn draw(&mut self, random: &mut StdRng) -> KeyCall {
@@ -134,18 +134,18 @@ impl Database for Keys {
 }
 
 /// Keys with lists.
-pub(super) struct Lists {
+pub(super) struct ListModel {
     lists: Vec<Vec<Element>>,
-    /// A full list makes place for an empty one, under a new key.
+    /// A list of this length is replaced by an empty one under a new key.
     longest: usize,
     keys: Vec<Key>,
     next_element: u64,
     txn_id: u64,
 }
 
-impl Lists {
-    pub(super) fn new(keys: usize, longest: usize) -> Lists {
-        Lists {
+impl ListModel {
+    pub(super) fn new(keys: usize, longest: usize) -> ListModel {
+        ListModel {
             lists: vec![Vec::new(); keys],
             longest,
             keys: (0..keys as u64).map(Key).collect(),
@@ -155,7 +155,7 @@ impl Lists {
     }
 }
 
-impl Database for Lists {
+impl Database for ListModel {
     type Call = TransactionCall;
 
     fn draw(&mut self, random: &mut StdRng) -> TransactionCall {

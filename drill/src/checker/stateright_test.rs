@@ -1,9 +1,8 @@
-//! Our checkers against the one of stateright: the same verdict for every small random history.
+//! Compares both checkers with stateright's on small random histories.
 //!
-//! Stateright's `LinearizabilityTester` tries all orders. It says of an operation that was invoked and has not returned that
-//! it may take effect or not, so that is what an unknown one is there. Each operation has a thread of its own, as a client
-//! goes on after an unknown outcome. A transaction is one operation on all lists: linearizability of these is strict
-//! serializability.
+//! Stateright's `LinearizabilityTester` tries all orders. An operation that never returns may or may not take effect
+//! there, which models an unknown outcome. Each operation gets its own thread, because a client continues after an
+//! unknown outcome. A transaction is one operation on all lists, so linearizability means strict serializability.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +11,14 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
-use super::simulation::{Database, Keys, Lists, Shape, simulate};
-use super::{Bounds, Verdict, linearizable, transactions};
+use super::simulation::{Database, KeyModel, ListModel, Shape, simulate};
+use super::{Bounds, Conclusion, linearizable, transactions};
 use crate::history::{
     Call, Element, History, Key, KeyAction, KeyCall, KeyResult, Moment, Operation, Outcome, Step, TransactionCall,
     TransactionResult, Value,
 };
 
-/// How many histories of each kind; the seeds are counted from 0.
+/// The number of histories of each kind. The seeds start at 0.
 const HISTORIES: u64 = 6_000;
 
 #[derive(Clone, Default)]
@@ -65,7 +64,7 @@ impl SequentialSpec for ListsSpec {
     }
 }
 
-/// What stateright says.
+/// Whether stateright accepts the history.
 fn explained<C: Call, S>(operations: &[Operation<C>], spec: S, returned: impl Fn(&C::Returned) -> S::Ret) -> bool
 where
     S: SequentialSpec<Op = C> + Clone,
@@ -92,7 +91,7 @@ where
     tester.is_consistent()
 }
 
-/// Makes something of a history that perhaps no correct database would have answered.
+/// Applies a random change that may make the history invalid.
 fn mutate<C: Call>(
     operations: &mut [Operation<C>],
     random: &mut StdRng,
@@ -102,10 +101,10 @@ fn mutate<C: Call>(
         let place = random.random_range(0..operations.len());
         let operation = &mut operations[place];
         match (random.random_range(0..4), &mut operation.outcome) {
-            // It failed, and perhaps was seen.
+            // Mark the operation as failed, although a read may have seen it.
             (0, outcome) => *outcome = Outcome::Failed,
-            // It began later, just before its end, or ended earlier, just after its beginning. The moments of the simulation
-            // are multiples of four here, so none of these is taken.
+            // Shorten the operation from either side. All other moments are multiples of four, so the new one is
+            // unique.
             (1, Outcome::Ok(_)) => operation.invoked = Moment(operation.ended.expect("a result has an end").0 - 1),
             (2, Outcome::Ok(_)) => operation.ended = Some(Moment(operation.invoked.0 + 1)),
             (_, Outcome::Ok(returned)) => change(returned, random),
@@ -114,7 +113,7 @@ fn mutate<C: Call>(
     }
 }
 
-/// A small history: that of a correct database, or one that was changed.
+/// Generates a small history, either correct or mutated.
 fn draw<D: Database>(
     seed: u64,
     database: D,
@@ -135,7 +134,7 @@ fn draw<D: Database>(
     History::new(operations)
 }
 
-/// How often each verdict came.
+/// Counts the conclusions.
 #[derive(Debug, Default)]
 struct Tally {
     good: u64,
@@ -143,22 +142,22 @@ struct Tally {
 }
 
 impl Tally {
-    /// Both say the same, and a history that was not changed is good.
+    /// Asserts that both checkers agree, and that an unmutated history passes.
     fn compare<C: Call, V: std::fmt::Display>(
         &mut self,
         seed: u64,
         history: &History<C>,
-        ours: &Verdict<V>,
+        ours: &Conclusion<V>,
         theirs: bool,
     ) {
-        let told = || history.operations().iter().map(|operation| format!("\n    {operation}")).collect::<String>();
-        assert!(!matches!(ours, Verdict::Undecided(_)), "seed {seed}: {ours}{}", told());
-        assert_eq!(ours.is_ok(), theirs, "seed {seed}: ours and stateright's differ; ours: {ours}\nof:{}", told());
-        assert!(theirs || !seed.is_multiple_of(3), "seed {seed}: a correct database was found wrong:{}", told());
+        let listing = || history.operations().iter().map(|operation| format!("\n    {operation}")).collect::<String>();
+        assert!(!matches!(ours, Conclusion::Undecided(_)), "seed {seed}: {ours}{}", listing());
+        assert_eq!(ours.is_ok(), theirs, "seed {seed}: ours and stateright's differ; ours: {ours}\nof:{}", listing());
+        assert!(theirs || !seed.is_multiple_of(3), "seed {seed}: a correct database was found wrong:{}", listing());
         if theirs { self.good += 1 } else { self.bad += 1 }
     }
 
-    /// Neither verdict is rare, or little would be compared.
+    /// Asserts that both conclusions are common. Otherwise the comparison would prove little.
     fn check(&self, name: &str) {
         println!("{name}: {self:?}");
         assert!(self.good >= HISTORIES / 5 && self.bad >= HISTORIES / 5, "{self:?}");
@@ -176,7 +175,7 @@ fn stateright_agrees_on_keys() {
     for seed in 0..HISTORIES {
         let keys = if seed.is_multiple_of(4) { 2 } else { 1 };
         let few = if seed.is_multiple_of(5) { None } else { Some(2) };
-        let history = draw(seed, Keys::new(keys, few), 9, change);
+        let history = draw(seed, KeyModel::new(keys, few), 9, change);
         let ours = linearizable(&history, &Bounds::default());
         let theirs = explained(history.operations(), KeysSpec::default(), |returned| *returned);
         tally.compare(seed, &history, &ours, theirs);
@@ -197,9 +196,9 @@ fn stateright_agrees_on_transactions() {
     };
     let mut tally = Tally::default();
     for seed in 0..HISTORIES {
-        let mut operations = draw(seed, Lists::new(2, 100), 7, change).operations().to_vec();
+        let mut operations = draw(seed, ListModel::new(2, 100), 7, change).operations().to_vec();
         for operation in &mut operations {
-            // Of txn ids stateright knows nothing.
+            // Stateright does not check txn ids.
             if let Outcome::Ok(returned) = &mut operation.outcome {
                 returned.txn_id = None;
             }

@@ -1,7 +1,7 @@
-//! A history as JSON lines, so that one that was found bad can be kept, and checked again.
+//! Saves a history as JSON lines, so that a failed one can be checked again.
 //!
-//! The first line says what follows: `{"calamus_history":1,"kind":"keys"}`, or `"transactions"`. Then one operation a line,
-//! in the order of their beginnings. Moments are nanoseconds.
+//! The first line is the header `{"calamus_history":1,"kind":"keys"}`. The other kind is `"transactions"`. Each further
+//! line is one operation, in invocation order. Moments are in nanoseconds.
 //!
 //! ```text
 //! {"client":3,"invoked":1200,"ended":1900,"call":{"key":7,"action":{"write":41}},"outcome":{"ok":"done"}}
@@ -41,26 +41,26 @@ pub enum ReadHistoryError {
     /// The file could not be read.
     #[error("the history could not be read")]
     Io(#[from] io::Error),
-    /// Another file, or another version of the format.
+    /// The file is not a history, or has another format version.
     #[error(
-        "line 1 does not say what this is ({found:?}): expected {{\"calamus_history\":{FORMAT},\"kind\":KIND}} with the kind \"keys\" or \"transactions\"; give a history that a drill has kept"
+        "line 1 is not a history header ({found:?}): expected {{\"calamus_history\":{FORMAT},\"kind\":KIND}} with the kind \"keys\" or \"transactions\"; give a history saved by a drill"
     )]
     Header { found: String },
     /// A line that is not an operation.
-    #[error("line {line} is no operation of this history: {source}")]
+    #[error("line {line} is not an operation of this history: {source}")]
     Syntax { line: usize, source: serde_json::Error },
-    /// A line that says two things at once.
+    /// An operation whose fields contradict each other.
     #[error("line {line} is malformed: {source}")]
     Malformed { line: usize, source: MalformedOperation },
-    /// Two things at one moment.
-    #[error("line {line} has a moment that an earlier line has, too ({nanoseconds} ns): real-time order is lost")]
+    /// Two events have the same moment.
+    #[error("line {line} repeats the moment of an earlier line ({nanoseconds} ns), so their order is unknown")]
     SameMoment { line: usize, nanoseconds: u64 },
 }
 
 /// Writes a history.
 ///
 /// # Errors
-/// Those of the writer.
+/// If the writer fails.
 pub fn write<C: Call>(history: &History<C>, mut to: impl Write) -> io::Result<()> {
     let header = Header { calamus_history: FORMAT, kind: C::KIND.to_string() };
     serde_json::to_writer(&mut to, &header)?;
@@ -75,18 +75,15 @@ pub fn write<C: Call>(history: &History<C>, mut to: impl Write) -> io::Result<()
 /// Reads a history of either kind.
 ///
 /// # Errors
-/// Names the line that is not as it must be.
+/// If reading fails or a line is invalid. The error names the line.
 pub fn read(mut from: impl BufRead) -> Result<AnyHistory, ReadHistoryError> {
     let mut first = String::new();
     from.read_line(&mut first)?;
-    let kind = match serde_json::from_str::<Header>(&first) {
-        Ok(header) if header.calamus_history == FORMAT => header.kind,
-        _ => return Err(ReadHistoryError::Header { found: shortened(&first) }),
-    };
-    match kind.as_str() {
-        super::KeyCall::KIND => Ok(AnyHistory::Keys(operations(from)?)),
-        super::TransactionCall::KIND => Ok(AnyHistory::Transactions(operations(from)?)),
-        _ => Err(ReadHistoryError::Header { found: shortened(&first) }),
+    let header = serde_json::from_str::<Header>(&first).ok().filter(|header| header.calamus_history == FORMAT);
+    match header.map(|header| header.kind).as_deref() {
+        Some(super::KeyCall::KIND) => Ok(AnyHistory::Keys(operations(from)?)),
+        Some(super::TransactionCall::KIND) => Ok(AnyHistory::Transactions(operations(from)?)),
+        _ => Err(ReadHistoryError::Header { found: first.trim_end().chars().take(80).collect() }),
     }
 }
 
@@ -107,8 +104,4 @@ fn operations<C: Call>(from: impl BufRead) -> Result<History<C>, ReadHistoryErro
         operations.push(operation);
     }
     Ok(History::new(operations))
-}
-
-fn shortened(line: &str) -> String {
-    line.trim_end().chars().take(80).collect()
 }

@@ -30,13 +30,13 @@ fn transactions() -> TransactionHistory {
 fn a_history_of_either_kind_is_read_back_as_it_was() {
     let history = keys();
     let mut file = Vec::new();
-    write(&history, &mut file).expect("memory takes all");
+    write(&history, &mut file).expect("writing to memory succeeds");
     assert!(file.starts_with(HEADER.as_bytes()));
     assert_eq!(read(&file[..]).expect("it was just written"), AnyHistory::Keys(history));
 
     let history = transactions();
     let mut file = Vec::new();
-    write(&history, &mut file).expect("memory takes all");
+    write(&history, &mut file).expect("writing to memory succeeds");
     assert_eq!(read(&file[..]).expect("it was just written"), AnyHistory::Transactions(history));
 }
 
@@ -49,12 +49,12 @@ fn a_line_is_written_as_the_documentation_says() {
     let text = format!("{HEADER}{documented}");
     let AnyHistory::Keys(history) = read(text.as_bytes()).expect("it is as documented") else { panic!("kind") };
     let mut again = Vec::new();
-    write(&history, &mut again).expect("memory takes all");
+    write(&history, &mut again).expect("writing to memory succeeds");
     assert_eq!(String::from_utf8(again).expect("JSON is text"), text);
 }
 
 #[test]
-fn what_is_not_a_history_is_refused_with_its_line() {
+fn invalid_input_is_rejected_with_its_line_number() {
     let good = "{\"client\":1,\"invoked\":10,\"ended\":20,\"call\":{\"key\":1,\"action\":\"read\"},\"outcome\":{\"ok\":{\"value\":null}}}\n";
     let refusal = |text: String| read(text.as_bytes()).expect_err("it is not a history");
     assert!(matches!(refusal(String::new()), ReadHistoryError::Header { .. }));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Call;
 
-/// A key, by a number that the load turns into bytes.
+/// A key. The load encodes the number as bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Key(pub u64);
@@ -17,27 +17,27 @@ impl fmt::Display for Key {
     }
 }
 
-/// A value, by a number that the load turns into bytes. Histories in which each write has a value of its own say most.
+/// A value. The load encodes the number as bytes. A history reveals most if every written value is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Value(pub u64);
 
-/// What is done to a key. All keys are absent when a history begins.
+/// An action on a key. All keys are absent when a history begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyAction {
-    /// Read its value.
+    /// Reads the value.
     Read,
-    /// Give it this value.
+    /// Sets the value.
     Write(Value),
-    /// Give it a new value if it has the expected one (or is absent, if nothing is expected).
+    /// Sets the value if the key has the expected one.
     Cas {
-        /// What it must have.
+        /// The required value. `None` requires an absent key.
         expected: Option<Value>,
-        /// What it gets.
+        /// The value to write.
         new: Value,
     },
-    /// Make it absent, also if it is.
+    /// Removes the key if it exists.
     Delete,
 }
 
@@ -47,19 +47,19 @@ pub enum KeyAction {
 pub struct KeyCall {
     /// The key.
     pub key: Key,
-    /// What is done to it.
+    /// The action on the key.
     pub action: KeyAction,
 }
 
-/// What an operation on a key returned.
+/// The result of an operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyResult {
-    /// Of a read: the value, or nothing if the key is absent.
+    /// A read returned this value, or `None` for an absent key.
     Value(Option<Value>),
-    /// Of a write or a delete.
+    /// A write or a delete succeeded.
     Done,
-    /// Of a compare-and-swap: whether the key had the expected value, and so has the new one.
+    /// Whether a compare-and-swap found the expected value and replaced it.
     Swapped(bool),
 }
 
@@ -98,7 +98,7 @@ impl fmt::Display for KeyCall {
     }
 }
 
-/// The value of a key, for a person.
+/// Formats a key's value for messages.
 pub(crate) fn shown(value: Option<Value>) -> String {
     value.map_or_else(|| "absent".to_string(), |value| value.0.to_string())
 }

@@ -1,26 +1,24 @@
-//! What clients asked for and what they were told, in real-time order.
+//! Records the clients' requests and responses in real-time order.
 //!
-//! Contract:
+//! 1. **Moments are unique and ordered.** The start and the end of each operation get a [`Moment`] from one [`Clock`].
+//!    The start is recorded before the request is sent, and the end after the response arrives. If one operation ends
+//!    before another starts, their moments show it.
+//! 2. **An outcome is never guessed.** An operation is recorded as unknown until its client completes it. This also
+//!    covers killed clients, and copies of a history taken while calls are in flight.
+//! 3. **There are three outcomes.** *Ok*: the operation took effect once, between its two moments. *Failed*: it never
+//!    takes effect. *Unknown*: it takes effect at most once, at any time after its start, even long after the client
+//!    gave up.
+//! 4. **A file holds the complete history**, and is parsed strictly. See [`mod@file`].
 //!
-//! 1. **Moments are unique and in order.** Each beginning and each end of an operation has a [`Moment`] of one [`Clock`],
-//!    which never shows the same one twice. An operation that ended before another one was begun has the smaller moment:
-//!    the beginning is noted before the request leaves, the end after the answer came.
-//! 2. **What is not known stays unknown.** An operation is noted as unknown when it begins, and becomes something else
-//!    only by being told. So a client that is killed, and a history that is taken in the middle, guess nothing.
-//! 3. **Three outcomes.** *Ok*: it took effect once between its moments, with this result. *Failed*: it never takes effect.
-//!    *Unknown*: it may take effect once, at any moment after its beginning, also long after the client gave up; or never.
-//! 4. **A file says all of it**: one line a operation, read back strictly. See [`mod@file`].
-//!
-//! Two kinds of histories: operations on single keys ([`KeyHistory`]), and transactions that append to lists and read them
-//! ([`TransactionHistory`]).
+//! A [`KeyHistory`] holds operations on single keys. A [`TransactionHistory`] holds transactions on lists.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `moment` | moments, and the clock that gives them |
-//! | `operation` | one operation, whatever is called, and its outcome |
-//! | `keys`, `transactions` | the two kinds of calls with their results |
-//! | `recorder` | where clients note what they do, from any thread |
-//! | `file` | a history as JSON lines |
+//! | `moment` | timestamps and their clock |
+//! | `operation` | an operation of either kind, and its outcome |
+//! | `keys`, `transactions` | the two kinds of call, and their results |
+//! | `recorder` | records operations from any thread |
+//! | `file` | the JSON lines format |
 
 pub mod file;
 mod keys;

@@ -1,4 +1,4 @@
-//! Moments, and the clock that gives them.
+//! Unique timestamps and the clock that issues them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds since the clock was made. No two moments of a clock are equal.
+/// Nanoseconds since the clock was created. No two moments of a clock are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Moment(pub u64);
@@ -18,8 +18,8 @@ impl fmt::Display for Moment {
     }
 }
 
-/// The system's monotonic clock, and a number that makes moments unique. Copies are the same clock: histories and faults that
-/// are to be seen on one scale share one.
+/// A monotonic clock that never returns the same moment twice. Clones share their state, so their moments are
+/// comparable.
 #[derive(Clone, Debug)]
 pub struct Clock {
     began: Instant,
@@ -27,22 +27,19 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that begins now.
+    /// Creates a clock that starts now.
     pub fn new() -> Clock {
         Clock { began: Instant::now(), last: Arc::new(AtomicU64::new(0)) }
     }
 
-    /// This moment; one nanosecond after the last one that was given, if the system's clock has not gone on since.
+    /// Returns the current moment, which is at least one nanosecond after the previous one.
     ///
-    /// Whoever saw that another call has returned gets a greater moment than that call: both change one atomic number, and
-    /// the changes of one atomic number are in one order.
+    /// A call that happens after another call gets a greater moment, because all updates of one atomic are totally
+    /// ordered.
     pub fn now(&self) -> Moment {
         let read = u64::try_from(self.began.elapsed().as_nanos()).expect("a process does not run for 584 years");
         let next = |last: u64| Some(read.max(last + 1));
-        let last = self
-            .last
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, next)
-            .expect("the function always gives a next moment");
+        let last = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).expect("`next` never fails");
         Moment(read.max(last + 1))
     }
 }

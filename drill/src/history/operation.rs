@@ -1,4 +1,4 @@
-//! One operation, whatever is called, and its outcome.
+//! An operation of either kind, and its outcome.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use super::Moment;
 
-/// A client: it has at most one operation open, unless earlier ones ended with an unknown outcome.
+/// Identifies a client. A client has at most one operation in flight, apart from those with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClientId(pub u32);
@@ -19,21 +19,21 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// What a client asks for.
+/// A client's request.
 pub trait Call: Clone + Eq + fmt::Debug + fmt::Display + Serialize + DeserializeOwned + Send + 'static {
-    /// What it is told when the call took effect.
+    /// The result of a successful call.
     type Returned: Clone + Eq + fmt::Debug + Serialize + DeserializeOwned + Send + 'static;
-    /// What the history of such calls is named in a file.
+    /// The kind in the header of a history file.
     const KIND: &'static str;
 
-    /// Whether this can be a result of this call, whatever the state is: its kind and its length.
+    /// Whether `returned` has the right type and length for this call, regardless of the database's state.
     fn fits(&self, returned: &Self::Returned) -> bool;
 
-    /// Writes the result, for a person.
+    /// Formats the result for messages.
     fn describe(&self, returned: &Self::Returned) -> String;
 }
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome<R> {
@@ -51,37 +51,37 @@ pub enum Outcome<R> {
 #[serde(bound(serialize = "C: Serialize, C::Returned: Serialize"))]
 #[serde(bound(deserialize = "C: DeserializeOwned, C::Returned: DeserializeOwned"))]
 pub struct Operation<C: Call> {
-    /// Who asked.
+    /// The client that sent the request.
     pub client: ClientId,
-    /// Before the request left.
+    /// A moment before the request was sent.
     pub invoked: Moment,
-    /// After the answer came, or when the client gave up. Nothing, if the client has not said.
+    /// A moment after the response arrived or the client gave up. `None` if the client never completed the operation.
     pub ended: Option<Moment>,
-    /// What was asked for.
+    /// The request.
     pub call: C,
-    /// What became of it.
+    /// The outcome that the client saw.
     pub outcome: Outcome<C::Returned>,
 }
 
-/// An operation that says two things at once.
+/// An operation whose fields contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MalformedOperation {
-    /// Time ran backwards.
+    /// The end is not after the start.
     #[error("it ends at {ended}, not after its beginning at {invoked}")]
     EndsBeforeItBegins { invoked: Moment, ended: Moment },
-    /// A result without the moment that it came at.
-    #[error("it has a result and no end, so nothing can be said of what came after it")]
+    /// There is a result but no end.
+    #[error("it has a result and no end, so later operations cannot be ordered after it")]
     ResultWithoutEnd,
-    /// The result of another kind of call.
-    #[error("the result cannot be one of this call: {call} gave {returned}")]
+    /// The result does not match the call.
+    #[error("the result does not match the call: {call} gave {returned}")]
     ResultOfAnotherCall { call: String, returned: String },
 }
 
 impl<C: Call> Operation<C> {
-    /// Whether its parts agree with each other.
+    /// Checks that the fields are consistent.
     ///
     /// # Errors
-    /// What does not agree.
+    /// The first contradiction.
     pub fn validate(&self) -> Result<(), MalformedOperation> {
         if let Some(ended) = self.ended
             && ended <= self.invoked
@@ -115,17 +115,17 @@ impl<C: Call> fmt::Display for Operation<C> {
     }
 }
 
-/// Operations, in the order of their beginnings.
+/// Operations in invocation order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History<C: Call> {
     operations: Vec<Operation<C>>,
 }
 
 impl<C: Call> History<C> {
-    /// Puts operations into the order of their beginnings.
+    /// Sorts operations into invocation order.
     ///
     /// # Panics
-    /// If one of them is malformed ([`Operation::validate`]). What comes from a file is checked before.
+    /// If an operation fails [`Operation::validate`]. The file reader validates its input first.
     pub fn new(mut operations: Vec<Operation<C>>) -> History<C> {
         for operation in &operations {
             if let Err(why) = operation.validate() {
@@ -136,7 +136,7 @@ impl<C: Call> History<C> {
         History { operations }
     }
 
-    /// The operations, in the order of their beginnings.
+    /// The operations in invocation order.
     pub fn operations(&self) -> &[Operation<C>] {
         &self.operations
     }

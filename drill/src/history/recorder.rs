@@ -1,4 +1,4 @@
-//! Where clients note what they do, from any thread.
+//! Records the clients' operations from any thread.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use super::{Call, ClientId, Clock, History, Operation, Outcome};
 
-/// Notes operations. Copies note into the same history.
+/// Records operations. Clones record into the same history.
 #[derive(Clone, Debug)]
 pub struct Recorder<C: Call> {
     clock: Clock,
@@ -14,14 +14,14 @@ pub struct Recorder<C: Call> {
 }
 
 impl<C: Call> Recorder<C> {
-    /// An empty history whose moments are of this clock.
+    /// Creates an empty history that takes its moments from `clock`.
     pub fn new(clock: Clock) -> Recorder<C> {
         Recorder { clock, operations: Arc::default() }
     }
 
-    /// Notes that an operation begins. To be called before the request leaves.
+    /// Records the start of an operation. Call it before sending the request.
     ///
-    /// It stays unknown for as long as [`Pending::complete`] is not called.
+    /// The outcome is unknown until [`Pending::complete`] is called.
     pub fn invoke(&self, client: ClientId, call: C) -> Pending<C> {
         let invoked = self.clock.now();
         let mut operations = self.operations.lock();
@@ -30,13 +30,13 @@ impl<C: Call> Recorder<C> {
         Pending { recorder: self.clone(), place }
     }
 
-    /// The history up to here. What is under way is unknown in it.
+    /// Returns a copy of the history. Operations in flight appear as unknown.
     pub fn history(&self) -> History<C> {
         History::new(self.operations.lock().clone())
     }
 }
 
-/// An operation that is under way. Dropped, it stays unknown.
+/// An operation in flight. If it is dropped, its outcome stays unknown.
 #[must_use = "an operation that is not completed stays unknown"]
 #[derive(Debug)]
 pub struct Pending<C: Call> {
@@ -45,19 +45,19 @@ pub struct Pending<C: Call> {
 }
 
 impl<C: Call> Pending<C> {
-    /// Notes what became of it. To be called after the answer came.
+    /// Records the outcome. Call it after the response has arrived.
     ///
     /// # Panics
-    /// If the result cannot be one of this call: the load is wrong.
+    /// If the result does not match the call, which is a bug in the load.
     pub fn complete(self, outcome: Outcome<C::Returned>) {
-        // Outside of the lock: who waits for it must not seem to have waited for the database.
+        // Read the clock first, so that waiting for the lock does not lengthen the operation.
         let ended = self.recorder.clock.now();
         let mut operations = self.recorder.operations.lock();
         let operation = &mut operations[self.place];
         operation.ended = Some(ended);
         operation.outcome = outcome;
         if let Err(why) = operation.validate() {
-            panic!("the load noted a malformed operation: {why}");
+            panic!("the load recorded a malformed operation: {why}");
         }
     }
 }

@@ -9,7 +9,7 @@ fn write(value: u64) -> KeyCall {
 }
 
 #[test]
-fn an_operation_that_nobody_completes_stays_unknown() {
+fn an_operation_that_is_not_completed_stays_unknown() {
     let recorder = Recorder::new(Clock::new());
     recorder.invoke(ClientId(1), write(1)).complete(Outcome::Ok(KeyResult::Done));
     drop(recorder.invoke(ClientId(1), write(2)));
@@ -22,7 +22,7 @@ fn an_operation_that_nobody_completes_stays_unknown() {
 }
 
 #[test]
-fn moments_are_unique_however_many_threads_ask() {
+fn moments_are_unique_across_threads() {
     let clock = Clock::new();
     let ask = |clock: Clock| (0..20_000).map(|_| clock.now()).collect::<Vec<_>>();
     let threads: Vec<_> = (0..4)
@@ -35,7 +35,7 @@ fn moments_are_unique_however_many_threads_ask() {
         .collect();
     let mut all = HashSet::new();
     for thread in threads {
-        let moments = thread.join().expect("a thread that only asks does not panic");
+        let moments = thread.join().expect("the thread does not panic");
         assert!(moments.is_sorted_by(|earlier, later| earlier < later));
         all.extend(moments);
     }
@@ -43,7 +43,7 @@ fn moments_are_unique_however_many_threads_ask() {
 }
 
 #[test]
-fn what_ended_before_another_thread_began_has_the_smaller_moment() {
+fn an_operation_that_ended_before_another_thread_began_has_the_smaller_moment() {
     let recorder = Recorder::new(Clock::new());
     let (sender, receiver) = mpsc::sync_channel(0);
     let other = thread::spawn({
@@ -62,7 +62,7 @@ fn what_ended_before_another_thread_began_has_the_smaller_moment() {
     other.join().expect("the other thread does not panic");
     let history = recorder.history();
     let find = |value: u64| {
-        history.operations().iter().find(|operation| operation.call == write(value)).expect("each was noted")
+        history.operations().iter().find(|operation| operation.call == write(value)).expect("each was recorded")
     };
     for value in 0..1000 {
         assert!(find(value).ended.expect("it was completed") < find(1000 + value).invoked);
@@ -70,8 +70,8 @@ fn what_ended_before_another_thread_began_has_the_smaller_moment() {
 }
 
 #[test]
-#[should_panic(expected = "the load noted a malformed operation")]
-fn a_result_of_another_call_is_refused() {
+#[should_panic(expected = "the load recorded a malformed operation")]
+fn a_result_of_another_call_panics() {
     let recorder = Recorder::new(Clock::new());
     recorder.invoke(ClientId(1), write(1)).complete(Outcome::Ok(KeyResult::Swapped(true)));
 }

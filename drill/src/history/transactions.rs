@@ -1,8 +1,8 @@
 //! Transactions that append to lists and read them.
 //!
-//! Each element is appended at most once to a key in a whole history. So a list that was read names the transactions that
-//! made it, in their order, and a history says nearly all about the order of its versions (Kingsbury and Alvaro, "Elle:
-//! Inferring Isolation Anomalies from Experimental Observations", VLDB 2020).
+//! An element is appended to a key at most once in a history. A list therefore identifies its writers and their order,
+//! so a history reveals almost the whole version order (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from
+//! Experimental Observations", VLDB 2020).
 
 use std::fmt;
 
@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{Call, Key};
 
-/// What is appended; unique for its key in a history.
+/// A list element. It is unique for its key within a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Element(pub u64);
 
-/// The number that the database gave to a transaction that changed something; for one that only read, the number of the
-/// last transaction that it saw.
+/// The id that the database assigned to a writing transaction. A read-only transaction has the id of the last one it
+/// saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TxnId(pub u64);
 
-/// One step of a transaction. Steps are done in order, and see those before them.
+/// One step of a transaction. Steps run in order and see the effects of earlier steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
@@ -31,7 +31,7 @@ pub enum Step {
     Read(Key),
 }
 
-/// A transaction: all of its steps happen at one moment, or none of them.
+/// A transaction. Its steps take effect atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionCall {
@@ -39,18 +39,18 @@ pub struct TransactionCall {
     pub steps: Vec<Step>,
 }
 
-/// What a committed transaction returned.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionResult {
-    /// Its txn id, if the database said it.
+    /// The txn id, if the database reported one.
     pub txn_id: Option<TxnId>,
     /// One list for each read, in their order.
     pub lists: Vec<Vec<Element>>,
 }
 
 impl TransactionCall {
-    /// What it appends, in order.
+    /// The transaction's appends, in order.
     pub fn appends(&self) -> impl Iterator<Item = (Key, Element)> + '_ {
         self.steps.iter().filter_map(|step| match step {
             Step::Append(key, element) => Some((*key, *element)),
@@ -94,7 +94,7 @@ impl fmt::Display for TransactionCall {
     }
 }
 
-/// A list, for a person: its end, if it is long.
+/// Formats a list for messages. Only the end of a long list is shown.
 fn shown(list: &[Element]) -> String {
     const SHOWN: usize = 12;
     let from = list.len().saturating_sub(SHOWN);

@@ -1,6 +1,6 @@
-//! Text as HTML shows it.
+//! Formats text for the page.
 
-/// The text with what HTML would take for markup escaped; control characters but line ends become spaces.
+/// Escapes markup. Control characters other than newlines become spaces.
 pub(super) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -18,7 +18,7 @@ pub(super) fn escape(text: &str) -> String {
     out
 }
 
-/// Microseconds as people read them: "480 us", "3.2 ms", "1.25 s".
+/// Formats microseconds as "480 us", "3.2 ms" or "1.25 s".
 pub(super) fn time(us: u64) -> String {
     let value = us as f64;
     match us {
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_taken_for_markup() {
+    fn markup_is_escaped() {
         assert_eq!(escape("<b title=\"x\">&'\u{7}"), "&lt;b title=&quot;x&quot;&gt;&amp;&#39; ");
         assert_eq!(escape("plain, ünïcode"), "plain, ünïcode");
     }

@@ -1,11 +1,11 @@
-//! The report of a drill: one page of HTML that needs nothing but itself.
+//! The report of a drill, as one self-contained HTML page.
 //!
 //! ```text
-//! page    the page: verdicts as a table, then each scenario with its plot, its marks and what is wrong
-//! plot    a timeline as SVG: throughput, latency, who led, and the faults
-//! series  answers counted by slices of time
-//! html    escaping
-//! style   the look, light and dark
+//! page    the table of verdicts, and a section for each scenario
+//! plot    a timeline as SVG: throughput, latency, roles and faults
+//! series  counts responses per time slice
+//! html    escapes and formats text
+//! style   the light and dark styles
 //! ```
 
 mod html;

@@ -1,27 +1,27 @@
-//! The page: verdicts as a table, then each scenario with its plot, its marks and what is wrong.
+//! Renders the page: a table of verdicts, then each scenario's plot, events and failures.
 
 use std::fmt::Write;
 
 use super::html::{escape, time};
 use super::{plot, style};
 use crate::timeline::Recorded;
-use crate::verdict::{Run, Verdict};
+use crate::verdict::Run;
 
-/// What is said of the drill as a whole.
+/// The heading of a report.
 #[derive(Clone, Debug)]
 pub struct About {
     /// The program that was drilled, and its version.
     pub program: String,
-    /// When it began, for people.
+    /// The start time, formatted for display.
     pub began: String,
-    /// The command that runs it again.
+    /// The command that repeats the drill.
     pub command: String,
 }
 
-/// More marks than this are not listed one by one.
-const MOST_MARKS: usize = 60;
+/// The maximum number of marks listed below a plot.
+const MAX_MARKS: usize = 60;
 
-/// One self-contained page of HTML.
+/// Renders the report as a self-contained HTML page.
 pub fn page(about: &About, runs: &[Run]) -> String {
     let good = runs.iter().filter(|run| run.verdict.is_good()).count();
     let mut out = String::from("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">");
@@ -32,11 +32,12 @@ pub fn page(about: &About, runs: &[Run]) -> String {
         runs.len(),
         style::CSS
     );
-    let (class, word) = if good == runs.len() { ("good", "All verdicts are good") } else { ("bad", "Not all is good") };
+    let (class, word) =
+        if good == runs.len() { ("good", "All verdicts are good") } else { ("bad", "Not all verdicts are good") };
     let _ = write!(
         out,
         "<h1>Calamus drill</h1><p class=\"verdict {class}\" id=\"verdict\">{word}: {good} of {} scenarios.</p>\
-         <p class=\"soft\">{}, {}. Again: <code>{}</code></p>",
+         <p class=\"soft\">{}, {}. To repeat: <code>{}</code></p>",
         runs.len(),
         escape(&about.program),
         escape(&about.began),
@@ -51,19 +52,19 @@ pub fn page(about: &About, runs: &[Run]) -> String {
     out
 }
 
-const LEGEND: &str = "<p class=\"legend\"><span style=\"--c:var(--write)\">writes, and half of the latencies</span>\
-<span style=\"--c:var(--read)\">reads</span><span style=\"--c:var(--slow)\">the longest latency</span>\
+const LEGEND: &str = "<p class=\"legend\"><span style=\"--c:var(--write)\">writes, and median latency</span>\
+<span style=\"--c:var(--read)\">reads</span><span style=\"--c:var(--slow)\">maximum latency</span>\
 <span style=\"--c:var(--failed)\">refused, or unknown</span><span style=\"--c:var(--fault)\">fault</span>\
-<span style=\"--c:var(--repair)\">repair</span><span style=\"--c:var(--whole)\">all nodes are there again</span>\
-<span style=\"--c:var(--leader)\">leads</span><span style=\"--c:var(--follower)\">follows</span>\
-<span style=\"--c:var(--candidate)\">stands for election</span><span style=\"--c:var(--learner)\">does not vote</span>\
-<span style=\"--c:var(--silent)\">does not answer</span></p>";
+<span style=\"--c:var(--repair)\">repair</span><span style=\"--c:var(--whole)\">fully recovered</span>\
+<span style=\"--c:var(--leader)\">leader</span><span style=\"--c:var(--follower)\">follower</span>\
+<span style=\"--c:var(--candidate)\">candidate</span><span style=\"--c:var(--learner)\">learner</span>\
+<span style=\"--c:var(--silent)\">no response</span></p>";
 
 fn table(out: &mut String, runs: &[Run]) {
     out.push_str(
         "<div class=\"scroll\"><table id=\"verdicts\"><thead><tr><th>scenario</th><th>verdict</th><th>faults</th>\
-         <th>acknowledged</th><th>unknown</th><th>lost</th><th>doubled</th><th>linearizable</th><th>writes' gap p50</th>\
-         <th>max</th><th>reads' gap p50</th><th>max</th><th>full redundancy p50</th><th>max</th><th>replicas equal</th></tr>\
+         <th>acknowledged</th><th>unknown</th><th>lost</th><th>doubled</th><th>linearizable</th><th>write gap p50</th>\
+         <th>max</th><th>read gap p50</th><th>max</th><th>full redundancy p50</th><th>max</th><th>replicas equal</th></tr>\
          </thead><tbody>",
     );
     for Run { verdict, .. } in runs {
@@ -96,7 +97,7 @@ fn section(out: &mut String, run: &Run) {
         out,
         "<section id=\"{name}\"><h2>{name} <span class=\"verdict {class}\">{word}</span></h2><p>{}. <span class=\"soft\">\
          {} in all, seed {}.</span></p>",
-        escape(&sentence(about)),
+        escape(&capitalize(about)),
         time(verdict.took_ms * 1_000),
         verdict.seed
     );
@@ -105,29 +106,25 @@ fn section(out: &mut String, run: &Run) {
     for note in &verdict.notes {
         let _ = write!(out, "<p class=\"soft\">{}</p>", escape(note));
     }
-    wrong(out, verdict);
+    for complaint in verdict.complaints() {
+        let _ = write!(out, "<pre>{}</pre>", escape(&complaint));
+    }
     out.push_str("</section>");
 }
 
 fn marks(out: &mut String, timeline: &Recorded) {
     out.push_str("<ol class=\"marks\">");
-    for mark in timeline.marks.iter().take(MOST_MARKS) {
+    for mark in timeline.marks.iter().take(MAX_MARKS) {
         let class = plot::kind(mark.kind);
         let _ = write!(out, "<li class=\"{class}-text\">{}: {}</li>", time(mark.at_us), escape(&mark.what));
     }
     out.push_str("</ol>");
-    if let Some(more) = timeline.marks.len().checked_sub(MOST_MARKS).filter(|more| *more > 0) {
+    if let Some(more) = timeline.marks.len().checked_sub(MAX_MARKS).filter(|more| *more > 0) {
         let _ = write!(out, "<p class=\"soft\">and {more} more; the plot shows each.</p>");
     }
 }
 
-fn wrong(out: &mut String, verdict: &Verdict) {
-    for complaint in verdict.complaints() {
-        let _ = write!(out, "<pre>{}</pre>", escape(&complaint));
-    }
-}
-
-fn sentence(text: &str) -> String {
+fn capitalize(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
 }

@@ -1,4 +1,4 @@
-//! The page shows all that there is, and takes nothing for markup.
+//! The page shows every result and escapes all text.
 
 use super::{About, page};
 use crate::timeline::{Answer, CallKind, Ending, Gap, Mark, MarkKind, Recorded, ReportedRole, RoleChange};
@@ -62,7 +62,7 @@ fn about() -> About {
 }
 
 #[test]
-fn a_page_shows_each_scenario_mark_and_node_and_needs_nothing_else() {
+fn a_page_shows_each_scenario_mark_and_node_and_is_self_contained() {
     let html = page(&about(), &[run("kill-leader", 0), run("cut-leader", 0)]);
     for wanted in ["All verdicts are good", "kill-leader", "cut-leader", "1234", "31 ms", ">n1</text>", "a note"] {
         assert!(html.contains(wanted), "{wanted}");
@@ -72,13 +72,13 @@ fn a_page_shows_each_scenario_mark_and_node_and_needs_nothing_else() {
     assert!(html.contains("kill -9 &quot;n1&quot; &amp; &lt;all&gt;"), "escaped in the list and the plot");
     assert!(!html.contains("<all>"));
     for foreign in ["http://", "https://", "<script", "@import", "url("] {
-        assert!(!html.contains(foreign), "{foreign}: a page needs nothing but itself");
+        assert!(!html.contains(foreign), "{foreign}: the page must be self-contained");
     }
 }
 
 #[test]
-fn what_is_wrong_is_said_first_and_where_it_was_seen() {
+fn a_failure_appears_in_the_heading_and_in_its_section() {
     let html = page(&about(), &[run("kill-leader", 0), run("kill-all", 2)]);
-    assert!(html.contains("Not all is good: 1 of 2"));
+    assert!(html.contains("Not all verdicts are good: 1 of 2"));
     assert!(html.contains("2 writes are lost"));
 }

@@ -1,26 +1,26 @@
-//! A timeline as SVG: throughput, latency on a logarithmic scale, who led, and the faults as lines through all of it.
+//! Plots a timeline as SVG: throughput, latency on a logarithmic scale, and roles. Marks are vertical lines.
 
 use std::fmt::Write;
 
 use super::html::{escape, time};
-use super::series::Series;
+use super::series::{Series, Slice};
 use crate::timeline::{MarkKind, Recorded, ReportedRole};
 
 const WIDTH: f64 = 1160.0;
 const LEFT: f64 = 64.0;
 const RIGHT: f64 = 12.0;
-/// Room for the numbers of marks.
+/// The margin for the marks' numbers.
 const TOP: f64 = 22.0;
 const RATES: f64 = 120.0;
 const LATENCIES: f64 = 110.0;
 const BETWEEN: f64 = 22.0;
 const ROLE: f64 = 16.0;
 const ROLE_STEP: f64 = 22.0;
-/// Room for the numbers of the time axis.
+/// The margin for the labels of the time axis.
 const BOTTOM: f64 = 26.0;
-/// Latencies below are drawn as this one, in microseconds.
+/// The bottom of the latency scale, in microseconds.
 const LEAST_US: f64 = 100.0;
-/// More marks than this are drawn without their numbers, which would cover each other.
+/// With more marks than this, their numbers would overlap and are omitted.
 const NUMBERED: usize = 60;
 
 struct Plot<'r> {
@@ -32,21 +32,13 @@ struct Plot<'r> {
 
 /// The SVG of a timeline.
 pub(super) fn svg(recorded: &Recorded, title: &str) -> String {
-    let mut nodes: Vec<&str> = Vec::new();
-    for change in &recorded.roles {
-        if !nodes.contains(&change.node.as_str()) {
-            nodes.push(&change.node);
-        }
-    }
+    let mut nodes: Vec<&str> = recorded.roles.iter().map(|change| change.node.as_str()).collect();
     nodes.sort_unstable();
+    nodes.dedup();
     let mut plot = Plot { recorded, series: Series::of(recorded), nodes, out: String::new() };
     let height = plot.bottom() + BOTTOM;
-    let _ = write!(
-        plot.out,
-        r#"<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{}"><title>{}</title>"#,
-        escape(title),
-        escape(title)
-    );
+    let title = escape(title);
+    plot.out = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{title}"><title>{title}</title>"#);
     plot.rates();
     plot.latencies();
     plot.roles();
@@ -76,11 +68,11 @@ impl Plot<'_> {
         let _ = write!(self.out, r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" class="{class}"/>"#);
     }
 
-    /// A curve through what is there; where nothing is, it breaks off.
-    fn curve(&mut self, class: &str, y: impl Fn(&Series, usize) -> Option<f64>) {
+    /// Draws a curve, with a gap wherever `y` returns `None`.
+    fn curve(&mut self, class: &str, y: impl Fn(&Slice) -> Option<f64>) {
         let (mut path, mut pen_down) = (String::new(), false);
-        for place in 0..self.series.slices.len() {
-            let Some(y) = y(&self.series, place) else {
+        for (place, slice) in self.series.slices.iter().enumerate() {
+            let Some(y) = y(slice) else {
                 pen_down = false;
                 continue;
             };
@@ -100,8 +92,8 @@ impl Plot<'_> {
         self.text(LEFT - 6.0, TOP + 10.0, "end", "", &top);
         self.text(LEFT - 6.0, bottom, "end", "", "0");
         self.text(4.0, TOP + RATES / 2.0, "start", "name", "answers");
-        self.curve("read", |series, place| Some(bottom - f64::from(series.slices[place].reads) * scale));
-        self.curve("write", |series, place| Some(bottom - f64::from(series.slices[place].writes) * scale));
+        self.curve("read", |slice| Some(bottom - f64::from(slice.reads) * scale));
+        self.curve("write", |slice| Some(bottom - f64::from(slice.writes) * scale));
         for place in 0..self.series.slices.len() {
             let failed = self.series.slices[place].failed;
             if failed > 0 {
@@ -123,21 +115,15 @@ impl Plot<'_> {
         let most = self.series.slices.iter().map(|slice| slice.max_us).max().unwrap_or(0).max(10_000) as f64;
         let decades = (most / LEAST_US).log10().ceil();
         let y = move |us: u64| bottom - ((us as f64).max(LEAST_US) / LEAST_US).log10() / decades * LATENCIES;
-        // Above the numbers of the axis, of which there may be one anywhere below.
+        // Put the title above the axis, because a label can appear at any height on it.
         self.text(4.0, top - 9.0, "start", "name", "latency");
         for decade in 0..=decades as u32 {
             let us = 100 * 10_u64.pow(decade);
             self.line((LEFT, y(us)), (WIDTH - RIGHT, y(us)), "axis");
             self.text(LEFT - 6.0, y(us) + 4.0, "end", "", &time(us));
         }
-        self.curve("slow", |series, place| {
-            let slice = &series.slices[place];
-            (slice.max_us > 0).then(|| y(slice.max_us))
-        });
-        self.curve("half", |series, place| {
-            let slice = &series.slices[place];
-            (slice.max_us > 0).then(|| y(slice.p50_us))
-        });
+        self.curve("slow", |slice| (slice.max_us > 0).then(|| y(slice.max_us)));
+        self.curve("half", |slice| (slice.max_us > 0).then(|| y(slice.p50_us)));
     }
 
     fn roles(&mut self) {
@@ -149,7 +135,7 @@ impl Plot<'_> {
             for (place, change) in changes.iter().enumerate() {
                 let until = changes.get(place + 1).map_or(self.recorded.length_us, |next| next.at_us);
                 let (from, to) = (self.x(change.at_us), self.x(until));
-                let class = class(change.seen);
+                let class = if change.seen == ReportedRole::Silent { "silent" } else { change.seen.word() };
                 let _ = write!(
                     self.out,
                     r#"<rect class="{class}" x="{from:.1}" y="{y:.1}" width="{:.1}" height="{ROLE}"><title>{}: {} from {} to {}</title></rect>"#,
@@ -175,7 +161,7 @@ impl Plot<'_> {
                 escape(&mark.what)
             );
             if numbered {
-                // Neighbours stand in two rows.
+                // Alternate between two rows, so that adjacent numbers do not overlap.
                 let y = if number % 2 == 0 { 9.0 } else { 19.0 };
                 self.text(x, y, "middle", &format!("tag {class}"), &(number + 1).to_string());
             }
@@ -194,19 +180,7 @@ impl Plot<'_> {
     }
 }
 
-/// The class of a role.
-pub(super) fn class(seen: ReportedRole) -> &'static str {
-    match seen {
-        ReportedRole::Leader => "leader",
-        ReportedRole::Follower => "follower",
-        ReportedRole::Candidate => "candidate",
-        ReportedRole::Learner => "learner",
-        ReportedRole::Outside => "outside",
-        ReportedRole::Silent => "silent",
-    }
-}
-
-/// The class of a mark.
+/// The CSS class of a mark.
 pub(super) fn kind(kind: MarkKind) -> &'static str {
     match kind {
         MarkKind::Fault => "fault",

@@ -1,15 +1,15 @@
-//! Answers counted by slices of time.
+//! Counts responses per time slice.
 
 use crate::timeline::{CallKind, Ending, Recorded};
 
-/// What was answered in a slice of time.
+/// The responses in one time slice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Slice {
     pub(super) writes: u32,
     pub(super) reads: u32,
     /// Refused, or unknown.
     pub(super) failed: u32,
-    /// Of what was done; 0 if nothing was.
+    /// The latency of successful calls, or 0 if there were none.
     pub(super) p50_us: u64,
     pub(super) max_us: u64,
 }
@@ -23,12 +23,12 @@ pub(super) struct Series {
 
 /// The shortest slice, in microseconds.
 const SHORTEST_US: u64 = 50_000;
-/// The most slices: more than a plot has pixels for are of no use.
-const MOST: u64 = 480;
+/// A plot has too few pixels for more slices.
+const MAX_SLICES: u64 = 480;
 
 impl Series {
     pub(super) fn of(recorded: &Recorded) -> Series {
-        let slice_us = recorded.length_us.div_ceil(MOST).max(SHORTEST_US);
+        let slice_us = recorded.length_us.div_ceil(MAX_SLICES).max(SHORTEST_US);
         let count = usize::try_from(recorded.length_us / slice_us + 1).unwrap_or(1);
         let (mut slices, mut times) = (vec![Slice::default(); count], vec![Vec::new(); count]);
         for answer in &recorded.answers {
@@ -51,7 +51,7 @@ impl Series {
         Series { slice_us, slices }
     }
 
-    /// A count in a slice as a rate a second.
+    /// Converts a slice's count to a rate per second.
     pub(super) fn rate(&self, count: u32) -> f64 {
         f64::from(count) * 1e6 / self.slice_us as f64
     }
@@ -83,8 +83,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_drill_has_no_more_slices_than_a_plot_has_room_for() {
+    fn a_long_drill_has_no_more_slices_than_a_plot_can_show() {
         let series = Series::of(&Recorded { length_us: 600_000_000, ..Recorded::default() });
-        assert!(series.slices.len() as u64 <= MOST + 1);
+        assert!(series.slices.len() as u64 <= MAX_SLICES + 1);
     }
 }

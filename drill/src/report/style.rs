@@ -1,4 +1,4 @@
-//! The look of the page, light and dark.
+//! The page's light and dark styles.
 
 pub(super) const CSS: &str = r#"
 :root { color-scheme: light dark; --ink: #1c2430; --soft: #5d6878; --line: #d9dee6; --paper: #fff; --panel: #f6f8fa;

@@ -113,11 +113,11 @@ pub(super) fn appends(outcomes: &BTreeMap<u64, CallOutcome>, lists: &Lists) -> A
     found
 }
 
-fn judgement<V: std::fmt::Display>(verdict: checker::Verdict<V>) -> Judgement {
+fn judgement<V: std::fmt::Display>(verdict: checker::Conclusion<V>) -> Judgement {
     match verdict {
-        checker::Verdict::Ok => Judgement::Good,
-        checker::Verdict::Violation(why) => Judgement::Bad(why.to_string()),
-        checker::Verdict::Undecided(why) => Judgement::Undecided(why.to_string()),
+        checker::Conclusion::Ok => Judgement::Good,
+        checker::Conclusion::Violation(why) => Judgement::Bad(why.to_string()),
+        checker::Conclusion::Undecided(why) => Judgement::Undecided(why.to_string()),
     }
 }
 

@@ -1,42 +1,64 @@
-//! One connection: two sockets, two directions.
+//! Relays one connection between a client and the target.
 
 use std::io;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
-use super::Counts;
+use super::AtomicCounters;
 use super::direction::{Direction, queue, read_all, write_all};
-use super::socket::Socket;
 
-/// What all connections of a proxy share.
+/// A socket that sends a reset when dropped, unless it is `finished`. A peer therefore never mistakes an aborted relay for
+/// a normal end of stream.
+pub(super) struct Socket {
+    stream: TcpStream,
+    finished: bool,
+}
+
+impl Socket {
+    pub(super) fn new(stream: TcpStream) -> Socket {
+        // A failure only adds latency.
+        let _ = stream.set_nodelay(true);
+        Socket { stream, finished: false }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if !self.finished {
+            // This fails only if the peer has already reset the connection.
+            let _ = self.stream.set_zero_linger();
+        }
+    }
+}
+
+/// The state that all connections of a proxy share.
 #[derive(Clone, Debug)]
 pub(super) struct Wire {
     pub(super) target: Arc<str>,
     pub(super) to_target: Direction,
     pub(super) to_client: Direction,
-    pub(super) counts: Arc<Counts>,
+    pub(super) counts: Arc<AtomicCounters>,
 }
 
-/// Passes bytes until both sides have ended. If one of them breaks, or this is dropped, both are reset.
+/// Relays until both sides have closed. Resets both if either fails or this future is dropped.
 pub(super) async fn relay(mut client: Socket, wire: Wire, number: u64) {
-    // How it broke interests neither side, and the proxy has nobody to tell.
-    if let Ok(target) = relay_to_target(&mut client, wire, number).await {
-        target.finish();
-        client.finish();
+    // An error needs no report, because both peers see the reset.
+    if let Ok(mut target) = relay_to_target(&mut client, wire, number).await {
+        (target.finished, client.finished) = (true, true);
     }
 }
 
 async fn relay_to_target(client: &mut Socket, mut wire: Wire, number: u64) -> io::Result<Socket> {
     let (client_read, client_write) = client.stream.split();
     let (from_client, to_target) = queue();
-    // It is read from the beginning, so that its end is seen while there is no target yet.
+    // Read from the start, to notice a client that closes before the target is connected.
     let read_client = async {
         read_all(client_read, from_client, 2 * number).await;
         io::Result::Ok(())
     };
     let talk = async {
-        // Asking for a connection is something to be held, too.
+        // A hold also delays the connection attempt.
         wire.to_target.not_held().await;
         let mut target = Socket::new(TcpStream::connect(&*wire.target).await?);
         let (target_read, target_write) = target.stream.split();

@@ -1,7 +1,7 @@
-//! Bytes one way, as the fault wants it.
+//! Applies the fault to one direction of a connection.
 //!
-//! A reader takes pieces from one socket into a bounded queue; a writer gives each its turn and writes it to the other one.
-//! Ends and errors of the first socket are pieces too, so they do not overtake bytes, and do not pass a held direction.
+//! A reader moves pieces from one socket into a bounded queue. A writer sends each piece to the other socket when the
+//! fault allows it. The end of the stream and errors are queued too, so they neither overtake bytes nor bypass a hold.
 
 use std::io;
 use std::sync::Arc;
@@ -18,60 +18,49 @@ use tokio::time::{Instant, sleep_until};
 
 use super::fault::{Fault, Flow};
 
-/// The most that is read at once.
+/// The maximum size of one read.
 const PIECE_BYTES: usize = 16 << 10;
-/// How many pieces wait at most: with the greatest ones, 2 MiB.
+/// The capacity of the queue: at most 2 MiB.
 const PIECES: usize = 128;
-/// A throttled direction writes what it may in this time at once.
+/// A throttled direction writes the budget for this much time at once.
 const THROTTLE_STEP: Duration = Duration::from_millis(20);
 
-/// What came from a socket.
+/// The result of one read.
 #[derive(Debug)]
 pub(super) enum Piece {
-    /// Bytes, when they came, and how much of the jitter they get: -1 to 1.
+    /// The bytes, their arrival time, and their jitter factor from -1 to 1.
     Bytes(Vec<u8>, Instant, f64),
-    /// The sender will send no more.
+    /// The end of the stream.
     End,
     /// The connection broke.
     Broken,
 }
 
-/// The queue of a direction.
 pub(super) fn queue() -> (mpsc::Sender<Piece>, mpsc::Receiver<Piece>) {
     mpsc::channel(PIECES)
 }
 
-/// Which way.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    ToTarget,
-    ToClient,
-}
-
-/// What all connections of a proxy share of one direction: what is wrong with it.
+/// The fault state of one direction, shared by all connections of a proxy.
 #[derive(Clone, Debug)]
 pub(super) struct Direction {
-    way: Way,
+    /// Selects this direction's part of a fault.
+    select: fn(&Fault) -> Flow,
     fault: watch::Receiver<Fault>,
-    /// Until when the throttled wire is taken.
-    taken_until: Arc<Mutex<Instant>>,
+    /// The time until which the throttled bandwidth is reserved.
+    reserved_until: Arc<Mutex<Instant>>,
 }
 
 impl Direction {
-    pub(super) fn new(way: Way, fault: watch::Receiver<Fault>) -> Direction {
-        Direction { way, fault, taken_until: Arc::new(Mutex::new(Instant::now())) }
+    pub(super) fn new(fault: watch::Receiver<Fault>, select: fn(&Fault) -> Flow) -> Direction {
+        Direction { select, fault, reserved_until: Arc::new(Mutex::new(Instant::now())) }
     }
 
-    /// What is wrong now; `changed` waits for what comes after it.
+    /// Returns the current flow and marks it as seen for `changed`.
     fn flow(&mut self) -> Flow {
-        let fault = self.fault.borrow_and_update();
-        match self.way {
-            Way::ToTarget => fault.to_target,
-            Way::ToClient => fault.to_client,
-        }
+        (self.select)(&self.fault.borrow_and_update())
     }
 
-    /// Waits for another fault. The proxy owns this task, so without the proxy it never goes on.
+    /// Waits for the next fault. If the proxy is gone, this task is about to be aborted and must not continue.
     async fn changed(&mut self) {
         if self.fault.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -85,8 +74,8 @@ impl Direction {
         }
     }
 
-    /// Waits until bytes that came then may go on. How many of them.
-    async fn turn(&mut self, bytes: usize, came: Instant, jitter_part: f64) -> usize {
+    /// Waits until the fault allows a write. Returns how many of the bytes may be written.
+    async fn turn(&mut self, bytes: usize, arrived: Instant, jitter_part: f64) -> usize {
         loop {
             let (due, bytes) = match self.flow() {
                 Flow::Pass => return bytes,
@@ -94,8 +83,8 @@ impl Direction {
                     self.changed().await;
                     continue;
                 }
-                Flow::Delay { delay, jitter } => (came + delayed(delay, jitter, jitter_part), bytes),
-                Flow::Throttle { bytes_per_second } => self.take_wire(bytes, bytes_per_second.get()),
+                Flow::Delay { delay, jitter } => (arrived + delayed(delay, jitter, jitter_part), bytes),
+                Flow::Throttle { bytes_per_second } => self.reserve_bandwidth(bytes, bytes_per_second.get()),
             };
             tokio::select! {
                 () = sleep_until(due) => return bytes,
@@ -104,14 +93,14 @@ impl Direction {
         }
     }
 
-    /// Takes the throttled wire for as many of the bytes as go in one step, but for one at least. When they are through.
-    fn take_wire(&self, bytes: usize, bytes_per_second: u64) -> (Instant, usize) {
+    /// Reserves bandwidth for one step, and for at least one byte. Returns the due time and the number of bytes.
+    fn reserve_bandwidth(&self, bytes: usize, bytes_per_second: u64) -> (Instant, usize) {
         let step = (THROTTLE_STEP.as_secs_f64() * bytes_per_second as f64) as usize;
         let bytes = bytes.min(step.max(1));
-        let mut taken_until = self.taken_until.lock();
+        let mut reserved_until = self.reserved_until.lock();
         let through =
-            (*taken_until).max(Instant::now()) + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
-        *taken_until = through;
+            (*reserved_until).max(Instant::now()) + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+        *reserved_until = through;
         (through, bytes)
     }
 }
@@ -121,8 +110,7 @@ fn delayed(delay: Duration, jitter: Duration, part: f64) -> Duration {
     if part < 0.0 { delay.saturating_sub(shift) } else { delay + shift }
 }
 
-/// Reads all that comes from a socket into the queue, until its end. `number` is that of the connection: jitter is the same for
-/// the same connections.
+/// Reads a socket into the queue until the stream ends. `number` seeds the jitter, which makes it repeatable.
 pub(super) async fn read_all(mut from: ReadHalf<'_>, queue: mpsc::Sender<Piece>, number: u64) {
     let mut random = StdRng::seed_from_u64(number);
     let mut buffer = vec![0; PIECE_BYTES];
@@ -135,17 +123,17 @@ pub(super) async fn read_all(mut from: ReadHalf<'_>, queue: mpsc::Sender<Piece>,
             }
             Err(_) => (Piece::Broken, true),
         };
-        // Nobody takes it any more: the connection is being reset.
+        // The queue closes when the connection is being reset.
         if queue.send(piece).await.is_err() || last {
             return;
         }
     }
 }
 
-/// Writes all that is in the queue to a socket, each piece when it is its turn, until the end.
+/// Writes the queued pieces to a socket until the stream ends.
 ///
 /// # Errors
-/// That one of the sockets broke; said when the fault lets it be known on the other side.
+/// If either socket fails. The error is delayed while the direction that would carry the reset is held.
 pub(super) async fn write_all(
     mut queue: mpsc::Receiver<Piece>,
     mut to: WriteHalf<'_>,
@@ -155,8 +143,8 @@ pub(super) async fn write_all(
 ) -> io::Result<()> {
     while let Some(piece) = queue.recv().await {
         let written = match piece {
-            Piece::Bytes(bytes, came, jitter_part) => {
-                write(&bytes, came, jitter_part, &mut to, &mut direction, count).await
+            Piece::Bytes(bytes, arrived, jitter_part) => {
+                write(&bytes, arrived, jitter_part, &mut to, &mut direction, count).await
             }
             Piece::End => {
                 direction.not_held().await;
@@ -168,7 +156,7 @@ pub(super) async fn write_all(
             }
         };
         if written.is_err() {
-            // That the receiver is gone is news that goes the other way.
+            // The receiver's reset travels in the reverse direction.
             reverse.not_held().await;
             return written;
         }
@@ -178,18 +166,18 @@ pub(super) async fn write_all(
 
 async fn write(
     mut bytes: &[u8],
-    came: Instant,
+    arrived: Instant,
     jitter_part: f64,
     to: &mut WriteHalf<'_>,
     direction: &mut Direction,
     count: &AtomicU64,
 ) -> io::Result<()> {
     while !bytes.is_empty() {
-        let turn = direction.turn(bytes.len(), came, jitter_part).await;
+        let turn = direction.turn(bytes.len(), arrived, jitter_part).await;
         let mut now = &bytes[..turn];
         while !now.is_empty() {
             let written = tokio::select! {
-                // A writer that waits for the receiver must not go on once the direction is held.
+                // A blocked write must not complete after a hold has begun.
                 biased;
                 () = direction.changed() => break,
                 written = to.write(now) => written?,

@@ -1,56 +1,56 @@
-//! What can be wrong with a network.
+//! The kinds of network fault.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-/// What happens to bytes that go one way.
+/// How a proxy treats the bytes of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flow {
-    /// They are passed on.
+    /// Forwards them at once.
     #[default]
     Pass,
-    /// They are kept back, and nothing tells the sender.
+    /// Holds them back, without an error for the sender.
     Hold,
-    /// They arrive later, in order: by `delay`, and up to `jitter` more or less.
+    /// Forwards them in order after `delay` ± `jitter`.
     Delay {
-        /// How much later.
+        /// The mean delay.
         delay: Duration,
-        /// The most that it is more or less, for each piece that was read at once.
+        /// The maximum deviation. It is drawn for each read from the socket.
         jitter: Duration,
     },
-    /// All connections together get so many bytes a second.
+    /// Limits the total bandwidth of all connections.
     Throttle {
-        /// Bytes a second.
+        /// The limit.
         bytes_per_second: NonZeroU64,
     },
 }
 
-/// What happens to connections.
+/// How a proxy treats connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Connections {
-    /// They are accepted.
+    /// Accepts and relays them.
     #[default]
     Accept,
-    /// They are accepted and reset at once, and so are those that exist.
+    /// Resets existing connections, and new ones right after accepting them.
     Reset,
-    /// Nobody listens, and those that exist are reset.
+    /// Resets existing connections and stops listening.
     Refuse,
 }
 
-/// What happens to the connections of a held direction when it is let go.
+/// What happens to held connections when the hold ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AtHeal {
-    /// What was kept back is delivered: the wire was frozen.
+    /// The held bytes are delivered, as after a stalled link.
     #[default]
     Deliver,
-    /// They are reset, and what was kept back is lost.
+    /// The connections are reset, and the held bytes are lost.
     Reset,
 }
 
 /// One direction or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Directions {
-    /// Both.
+    /// Both directions.
     Both,
     /// From client to target.
     ToTarget,
@@ -65,11 +65,11 @@ pub struct Fault {
     pub to_target: Flow,
     /// From target to client.
     pub to_client: Flow,
-    /// What happens to connections.
+    /// How connections are treated.
     pub connections: Connections,
-    /// What happens when a held direction is let go.
+    /// What happens when a hold ends.
     pub at_heal: AtHeal,
-    /// How often the oldest connection is reset; never, if nothing.
+    /// If set, the oldest connection is reset at this interval.
     pub flap: Option<Duration>,
 }
 
@@ -79,36 +79,36 @@ impl Fault {
         Fault::default()
     }
 
-    /// Connections are reset, and new ones are reset or refused.
+    /// Resets existing connections, and resets or refuses new ones.
     pub fn cut(connections: Connections) -> Fault {
         Fault { connections, ..Fault::pass() }
     }
 
-    /// Nothing arrives, and nobody is told.
+    /// Holds all bytes in `directions`, without an error on either side.
     pub fn blackhole(directions: Directions, at_heal: AtHeal) -> Fault {
         Fault { at_heal, ..Fault::flowing(directions, Flow::Hold) }
     }
 
-    /// All arrives later, both ways.
+    /// Delays both directions.
     pub fn delay(delay: Duration, jitter: Duration) -> Fault {
         Fault::flowing(Directions::Both, Flow::Delay { delay, jitter })
     }
 
-    /// So many bytes a second, each way.
+    /// Limits the bandwidth of each direction.
     pub fn throttle(bytes_per_second: NonZeroU64) -> Fault {
         Fault::flowing(Directions::Both, Flow::Throttle { bytes_per_second })
     }
 
-    /// The oldest connection is reset every so often.
+    /// Resets the oldest connection at a fixed interval.
     ///
     /// # Panics
-    /// If that is no time at all.
+    /// If the interval is zero.
     pub fn flap(every: Duration) -> Fault {
-        assert!(!every.is_zero(), "a connection must live for some time");
+        assert!(!every.is_zero(), "the flap interval must not be zero");
         Fault { flap: Some(every), ..Fault::pass() }
     }
 
-    /// One flow in these directions.
+    /// Applies `flow` to `directions`.
     pub fn flowing(directions: Directions, flow: Flow) -> Fault {
         let mut fault = Fault::pass();
         if directions != Directions::ToClient {
@@ -120,10 +120,10 @@ impl Fault {
         fault
     }
 
-    /// Whether a direction that is held now is let go by the next fault, and its connections must not live on.
+    /// Whether switching to `next` ends a hold whose connections must be reset.
     pub(super) fn resets_before(&self, next: &Fault) -> bool {
-        let let_go = |now: Flow, then: Flow| now == Flow::Hold && then != Flow::Hold;
+        let released = |now: Flow, then: Flow| now == Flow::Hold && then != Flow::Hold;
         self.at_heal == AtHeal::Reset
-            && (let_go(self.to_target, next.to_target) || let_go(self.to_client, next.to_client))
+            && (released(self.to_target, next.to_target) || released(self.to_client, next.to_client))
     }
 }

@@ -1,8 +1,8 @@
 //! A proxy for each ordered pair of nodes.
 //!
-//! What node A asks of node B goes through the proxy (A, B), and so does B's answer. So packets from A to B go through two
-//! proxies: to the target on connections that A opened, through (A, B); to the client on those that B opened, through (B, A).
-//! A one-way cut holds both of these directions.
+//! Requests from node A to node B, and their responses, pass through the proxy (A, B). Packets from A to B therefore
+//! use two proxies: (A, B) on connections that A opened, and (B, A) on those that B opened. A one-way cut holds the
+//! matching direction of both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,28 +13,35 @@ use tokio::sync::Mutex;
 use super::FaultProxy;
 use super::fault::{AtHeal, Fault, Flow};
 
-/// Proxies between named nodes. Cuts add up until they are healed; they replace what was set on a single proxy.
+/// Proxies between named nodes. Cuts accumulate until they are healed. A cut replaces any fault set directly on the
+/// affected proxies.
+///
+/// # Errors
+/// The methods that cut or heal fail as [`FaultProxy::set`] does.
+///
+/// # Panics
+/// All methods panic on an unknown node name.
 #[derive(Debug)]
 pub struct ProxyMesh {
     nodes: Vec<String>,
     proxies: BTreeMap<(usize, usize), FaultProxy>,
     at_heal: AtHeal,
-    /// From whom to whom nothing arrives.
+    /// The blocked (sender, receiver) pairs.
     cut: Mutex<BTreeSet<(usize, usize)>>,
 }
 
 impl ProxyMesh {
-    /// Proxies between these nodes, given by name and address (`HOST:PORT`). `at_heal` says what becomes of connections that a
-    /// cut has held.
+    /// Starts proxies between nodes, given by name and `HOST:PORT`. `at_heal` decides what happens to connections when
+    /// a cut heals.
     ///
     /// # Errors
-    /// If a port cannot be listened on.
+    /// If there is no free port.
     ///
     /// # Panics
-    /// If two nodes have one name.
+    /// If two nodes have the same name.
     pub async fn start(nodes: &[(&str, &str)], at_heal: AtHeal) -> io::Result<ProxyMesh> {
         let names: BTreeSet<&str> = nodes.iter().map(|(name, _)| *name).collect();
-        assert_eq!(names.len(), nodes.len(), "two nodes have one name: {nodes:?}");
+        assert_eq!(names.len(), nodes.len(), "two nodes have the same name: {nodes:?}");
         let mut proxies = BTreeMap::new();
         for from in 0..nodes.len() {
             for (to, (_, target)) in nodes.iter().enumerate().filter(|(to, _)| *to != from) {
@@ -45,16 +52,16 @@ impl ProxyMesh {
         Ok(ProxyMesh { nodes, proxies, at_heal, cut: Mutex::default() })
     }
 
-    /// The proxy that one node reaches another one through.
+    /// The proxy through which `from` connects to `to`.
     ///
     /// # Panics
-    /// If there are no such nodes, or it is one node.
+    /// If a name is unknown or both are the same.
     pub fn proxy(&self, from: &str, to: &str) -> &FaultProxy {
         let pair = (self.number(from), self.number(to));
         self.proxies.get(&pair).unwrap_or_else(|| panic!("a node needs no proxy to reach itself: {from:?}"))
     }
 
-    /// Where one node reaches another one.
+    /// The address at which `from` reaches `to`.
     ///
     /// # Panics
     /// As [`Self::proxy`].
@@ -62,34 +69,28 @@ impl ProxyMesh {
         self.proxy(from, to).address()
     }
 
-    /// Cuts two nodes from each other.
-    ///
-    /// # Errors
-    /// As [`FaultProxy::set`]; and so do all others below.
-    ///
-    /// # Panics
-    /// If there is no such node; and so do all others below.
+    /// Blocks all traffic between two nodes.
     pub async fn cut(&self, one: &str, other: &str) -> io::Result<()> {
         let (one, other) = (self.number(one), self.number(other));
         self.add([(one, other), (other, one)]).await
     }
 
-    /// Nothing that `from` sends arrives at `to`, on connections that either has opened.
+    /// Blocks packets from `from` to `to`, whichever node opened the connection.
     pub async fn cut_one_way(&self, from: &str, to: &str) -> io::Result<()> {
         self.add([(self.number(from), self.number(to))]).await
     }
 
-    /// Cuts a node from all others.
+    /// Blocks all traffic to and from a node.
     pub async fn isolate(&self, node: &str) -> io::Result<()> {
         let node = self.number(node);
         let others = (0..self.nodes.len()).filter(|other| *other != node);
         self.add(others.flat_map(|other| [(node, other), (other, node)])).await
     }
 
-    /// Cuts nodes of different groups from each other.
+    /// Blocks all traffic between nodes of different groups.
     ///
     /// # Panics
-    /// Also if a node is not in exactly one of the groups.
+    /// Unless each node is in exactly one group.
     pub async fn split(&self, groups: &[&[&str]]) -> io::Result<()> {
         let mut group_of = vec![None; self.nodes.len()];
         for (group, members) in groups.iter().enumerate() {
@@ -103,7 +104,7 @@ impl ProxyMesh {
         self.add(self.proxies.keys().copied().filter(apart)).await
     }
 
-    /// Ends all cuts, and all that was set on single proxies.
+    /// Removes all cuts and all faults set on individual proxies.
     pub async fn heal(&self) -> io::Result<()> {
         let mut cut = self.cut.lock().await;
         cut.clear();
@@ -117,9 +118,9 @@ impl ProxyMesh {
         let mut cut = self.cut.lock().await;
         let new: Vec<_> = pairs.into_iter().collect();
         cut.extend(&new);
-        // A cut concerns the proxies both ways; others keep what was set on them.
-        let concerned: BTreeSet<_> = new.iter().flat_map(|(from, to)| [(*from, *to), (*to, *from)]).collect();
-        for (from, to) in concerned {
+        // A cut affects both proxies of a pair. All other proxies keep their faults.
+        let affected: BTreeSet<_> = new.iter().flat_map(|(from, to)| [(*from, *to), (*to, *from)]).collect();
+        for (from, to) in affected {
             let flow = |pair| if cut.contains(&pair) { Flow::Hold } else { Flow::Pass };
             let (to_target, to_client) = (flow((from, to)), flow((to, from)));
             let fault = Fault { to_target, to_client, at_heal: self.at_heal, ..Fault::pass() };

@@ -8,11 +8,11 @@ use super::*;
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// Three nodes, and two connections for each pair of them: one that each has opened.
+/// Three nodes, with a connection in each direction between every two.
 struct Nodes {
     mesh: ProxyMesh,
     targets: Vec<Target>,
-    /// Who opened it, to whom, and the sockets of both.
+    /// The client node, the target node and both sockets of each connection.
     connections: Vec<(usize, usize, TcpStream, TcpStream)>,
 }
 
@@ -36,8 +36,8 @@ impl Nodes {
         }
     }
 
-    /// Nothing arrives from the first to the second of these pairs, on any connection, and all arrives between others; and after
-    /// the cut is healed, all arrives that was sent.
+    /// Asserts that exactly these (sender, receiver) pairs are blocked on all connections, and that the held bytes
+    /// arrive after healing.
     async fn assert_cut(&mut self, cut: &[(usize, usize)]) {
         let cut: BTreeSet<_> = cut.iter().copied().collect();
         for (opener, other, client, server) in &mut self.connections {
@@ -81,7 +81,7 @@ async fn each_ordered_pair_has_a_proxy_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_cut_holds_two_nodes_apart_both_ways() {
+async fn a_cut_blocks_both_directions() {
     let mut nodes = Nodes::start(AtHeal::Deliver).await;
     nodes.mesh.cut("n1", "n3").await.expect("cut");
     nodes.assert_cut(&[(0, 2), (2, 0)]).await;
@@ -92,7 +92,7 @@ async fn a_one_way_cut_holds_packets_on_connections_that_either_opened() {
     let mut nodes = Nodes::start(AtHeal::Deliver).await;
     nodes.mesh.cut_one_way("n1", "n2").await.expect("cut");
     nodes.assert_cut(&[(0, 1)]).await;
-    // Two of them make a cut, and add up with others.
+    // Two one-way cuts form a full cut, and further cuts add to them.
     nodes.mesh.cut_one_way("n1", "n2").await.expect("cut");
     nodes.mesh.cut_one_way("n2", "n1").await.expect("cut");
     nodes.mesh.cut_one_way("n2", "n3").await.expect("cut");
@@ -100,7 +100,7 @@ async fn a_one_way_cut_holds_packets_on_connections_that_either_opened() {
 }
 
 #[tokio::test]
-async fn an_isolated_node_reaches_nobody_and_the_others_each_other() {
+async fn isolating_a_node_leaves_the_others_connected() {
     let mut nodes = Nodes::start(AtHeal::Deliver).await;
     nodes.mesh.isolate("n2").await.expect("cut");
     nodes.assert_cut(&[(0, 1), (1, 0), (1, 2), (2, 1)]).await;
@@ -114,7 +114,7 @@ async fn a_split_cuts_groups_from_each_other() {
 }
 
 #[tokio::test]
-async fn a_mesh_can_reset_what_a_cut_has_held_and_only_that() {
+async fn healing_resets_only_the_held_connections() {
     let mut nodes = Nodes::start(AtHeal::Reset).await;
     nodes.mesh.cut("n1", "n2").await.expect("cut");
     nodes.mesh.heal().await.expect("healed");
@@ -131,7 +131,7 @@ async fn a_mesh_can_reset_what_a_cut_has_held_and_only_that() {
 
 #[tokio::test]
 #[should_panic(expected = "a node is in no group")]
-async fn a_split_that_forgets_a_node_is_refused() {
+async fn a_split_that_omits_a_node_panics() {
     let nodes = Nodes::start(AtHeal::Deliver).await;
     nodes.mesh.split(&[&["n1"], &["n3"]]).await.expect("never returns");
 }

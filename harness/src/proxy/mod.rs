@@ -1,26 +1,24 @@
-//! The network between nodes, which can be cut, held, slowed down and reset.
+//! TCP proxies that cut, stall, slow down and reset the connections between nodes.
 //!
-//! A [`FaultProxy`] listens on a port of its own and passes what comes to a target. A [`ProxyMesh`] has one for each ordered
-//! pair of nodes. Contract:
+//! A [`FaultProxy`] listens on its own port and relays to a target. A [`ProxyMesh`] has one for each ordered pair of
+//! nodes. A proxy guarantees:
 //!
-//! 1. **Each connection stays a TCP stream**: bytes arrive in order, without a gap, or the connection is reset. What a held
-//!    direction kept back is delivered late when it is let go ([`AtHeal::Deliver`]), or its connections are reset then
-//!    ([`AtHeal::Reset`]).
-//! 2. **A fault is in force when [`FaultProxy::set`] returns.** What is written to a connection after that is subject to it;
-//!    what the proxy had written before is on its way.
-//! 3. **A held direction carries nothing**: no bytes, no end, no reset, and no new connection: one that is asked for is
-//!    accepted, and made to the target when the direction is let go.
-//! 4. **Memory is bounded**: a direction of a connection keeps 2 MiB at most. Then nothing is read, and the sender has to wait.
-//! 5. **Errors pass**: a connection that one side resets is reset on the other one.
-//! 6. **Dropped, a proxy ends** its tasks and resets its connections.
+//! 1. **A connection remains a TCP stream.** Bytes arrive in order and without gaps, or the connection is reset. When a
+//!    hold ends, the held bytes are delivered ([`AtHeal::Deliver`]) or their connections are reset ([`AtHeal::Reset`]).
+//! 2. **A fault is in effect when [`FaultProxy::set`] returns.** It applies to all later writes. Bytes that the proxy
+//!    has already forwarded still arrive.
+//! 3. **A held direction carries nothing**: no bytes, no end of stream, no reset and no new connection. The proxy
+//!    accepts a new connection, but connects to the target only after the hold.
+//! 4. **Memory is bounded.** Each direction of a connection buffers at most 2 MiB. Then the sender blocks.
+//! 5. **Resets propagate** from either side to the other.
+//! 6. **Dropping a proxy** ends its tasks and resets its connections.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `fault` | what can be wrong with a network |
-//! | `server` | the proxy's one task: listens, keeps the connections, changes the fault |
-//! | `connection` | one connection: two sockets, two directions |
-//! | `direction` | bytes one way, as the fault wants it |
-//! | `socket` | a socket that is reset if it is dropped early |
+//! | `fault` | the kinds of network fault |
+//! | `server` | the task that listens, owns the connections and switches faults |
+//! | `connection` | relays one connection |
+//! | `direction` | applies the fault to one direction |
 //! | `mesh` | a proxy for each ordered pair of nodes |
 
 mod connection;
@@ -28,7 +26,6 @@ mod direction;
 mod fault;
 mod mesh;
 mod server;
-mod socket;
 
 #[cfg(test)]
 mod mesh_test;
@@ -49,7 +46,7 @@ pub use fault::{AtHeal, Connections, Directions, Fault, Flow};
 pub use mesh::ProxyMesh;
 use server::{Command, Server};
 
-/// What a proxy has counted since it was started.
+/// A proxy's totals since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Bytes delivered to the target.
@@ -62,46 +59,46 @@ pub struct Counters {
     pub resets: u64,
 }
 
-/// The counters, as the tasks count them.
+/// The atomic form of [`Counters`].
 #[derive(Debug, Default)]
-struct Counts {
+struct AtomicCounters {
     bytes_to_target: AtomicU64,
     bytes_to_client: AtomicU64,
     connections: AtomicU64,
     resets: AtomicU64,
 }
 
-/// A TCP proxy whose network can be made bad while it runs.
+/// A TCP proxy that injects network faults.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
-    counts: Arc<Counts>,
+    counts: Arc<AtomicCounters>,
     commands: mpsc::Sender<Command>,
     task: JoinHandle<()>,
 }
 
 impl FaultProxy {
-    /// A proxy to `target` (an address, or `HOST:PORT`), without a fault. The target need not be there yet.
+    /// Starts a proxy to `target` (`HOST:PORT`), without a fault. The target does not need to listen yet.
     ///
     /// # Errors
-    /// If no port can be listened on.
+    /// If there is no free port.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Outside a tokio runtime.
     pub async fn start(target: impl ToString) -> io::Result<FaultProxy> {
         let (commands, receiver) = mpsc::channel(1);
-        let counts = Arc::new(Counts::default());
+        let counts = Arc::new(AtomicCounters::default());
         let server = Server::bind(target.to_string(), counts.clone())?;
         let address = server.address();
         Ok(FaultProxy { address, counts, commands, task: tokio::spawn(server.run(receiver)) })
     }
 
-    /// Where it listens, on the loopback interface; for as long as it lives, also while it refuses connections.
+    /// The proxy's loopback address. It stays the same even while the proxy refuses connections.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What it has counted.
+    /// The current totals.
     pub fn counters(&self) -> Counters {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         Counters {
@@ -112,15 +109,15 @@ impl FaultProxy {
         }
     }
 
-    /// Replaces the fault. The new one is in force when this returns.
+    /// Replaces the fault. The new fault is in effect when this returns.
     ///
     /// # Errors
-    /// If the port that was given up to refuse connections cannot be listened on again; it goes on refusing.
+    /// If the proxy was refusing connections and cannot listen again. It then keeps refusing them.
     pub async fn set(&self, fault: Fault) -> io::Result<()> {
         self.ask(|done| Command::Set(fault, done)).await
     }
 
-    /// Resets all connections, once. They are gone when this returns; new ones are treated as before.
+    /// Resets all current connections and waits until they are closed. New connections are not affected.
     pub async fn reset(&self) {
         self.ask(Command::Reset).await;
     }
@@ -129,13 +126,13 @@ impl FaultProxy {
         let (done, answer) = oneshot::channel();
         let sent = self.commands.send(command(done)).await;
         assert!(sent.is_ok(), "the proxy's task lives as long as the proxy");
-        answer.await.expect("the proxy's task answers all that it takes")
+        answer.await.expect("the proxy's task replies to every command")
     }
 }
 
 impl Drop for FaultProxy {
     fn drop(&mut self) {
-        // With it go its connections: it owns their tasks.
+        // This also ends the connections, because the task owns them.
         self.task.abort();
     }
 }

@@ -16,7 +16,7 @@ const HOLD: Fault = Fault {
     flap: None,
 };
 
-/// Bytes that are different at every place near each other.
+/// A pattern in which nearby bytes differ.
 fn many(count: usize) -> Vec<u8> {
     (0..count).map(|place| (place % 251) as u8).collect()
 }
@@ -28,11 +28,11 @@ async fn without_a_fault_bytes_and_ends_pass_and_are_counted() {
     let bytes = many(3 << 20);
     let (mut read_half, mut write_half) = client.split();
     tokio::join!(
-        async { soon(write_half.write_all(&bytes)).await.expect("the proxy takes bytes") },
+        async { soon(write_half.write_all(&bytes)).await.expect("the write succeeds") },
         receives(&mut server, &bytes)
     );
-    // One side ends, the other one goes on.
-    soon(write_half.shutdown()).await.expect("the proxy takes the end");
+    // One side closes, and the other keeps sending.
+    soon(write_half.shutdown()).await.expect("the shutdown succeeds");
     is_ended(&mut server).await;
     send(&mut server, b"still here").await;
     let mut rest = [0; 10];
@@ -45,7 +45,7 @@ async fn without_a_fault_bytes_and_ends_pass_and_are_counted() {
 }
 
 #[tokio::test]
-async fn a_target_can_be_named_by_host_and_port_and_one_that_is_not_there_is_a_reset() {
+async fn a_target_can_be_named_by_host_and_port_and_a_missing_target_causes_a_reset() {
     let target = Target::start().await;
     let proxy = FaultProxy::start(format!("localhost:{}", target.address.port())).await.expect("a free port");
     connected(proxy.address(), &target).await;
@@ -68,7 +68,7 @@ async fn a_reset_by_one_side_is_a_reset_for_the_other() {
 }
 
 #[tokio::test]
-async fn a_cut_resets_what_exists_and_what_comes_until_it_is_healed() {
+async fn a_cut_resets_old_and_new_connections_until_it_is_healed() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     proxy.set(Fault::cut(Connections::Reset)).await.expect("set");
@@ -83,14 +83,14 @@ async fn a_cut_resets_what_exists_and_what_comes_until_it_is_healed() {
 }
 
 #[tokio::test]
-async fn a_cut_can_refuse_what_comes_and_the_port_is_kept() {
+async fn a_cut_can_refuse_connections_and_the_port_is_kept() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     for _ in 0..3 {
         proxy.set(Fault::cut(Connections::Refuse)).await.expect("set");
         is_reset(&mut client).await;
         is_reset(&mut server).await;
-        let refused = TcpStream::connect(proxy.address()).await.expect_err("nobody listens");
+        let refused = TcpStream::connect(proxy.address()).await.expect_err("the proxy does not listen");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         proxy.set(Fault::pass()).await.expect("the port is still ours");
         (client, server) = connected(proxy.address(), &target).await;
@@ -106,7 +106,7 @@ async fn a_hold_keeps_bytes_back_and_delivers_them_in_order_when_it_ends() {
     send(&mut server, b"answer").await;
     receives_nothing(&mut server).await;
     receives_nothing(&mut client).await;
-    // Another fault, which holds as well, lets nothing go.
+    // Switching to another hold releases nothing.
     proxy.set(Fault { flap: Some(Duration::from_secs(3600)), ..HOLD }).await.expect("set");
     send(&mut client, b"second").await;
     receives_nothing(&mut server).await;
@@ -116,7 +116,7 @@ async fn a_hold_keeps_bytes_back_and_delivers_them_in_order_when_it_ends() {
 }
 
 #[tokio::test]
-async fn a_direction_is_held_alone() {
+async fn holding_one_direction_leaves_the_other_open() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     proxy.set(Fault::blackhole(Directions::ToTarget, AtHeal::Deliver)).await.expect("set");
@@ -133,7 +133,7 @@ async fn a_direction_is_held_alone() {
 }
 
 #[tokio::test]
-async fn a_hold_that_ends_with_a_reset_delivers_nothing_of_what_it_kept() {
+async fn a_hold_that_ends_with_a_reset_drops_the_held_bytes() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     proxy.set(Fault::blackhole(Directions::Both, AtHeal::Reset)).await.expect("set");
@@ -163,11 +163,11 @@ async fn a_hold_keeps_ends_and_resets_back_too() {
     let (mut ending, mut ending_server) = connected(proxy.address(), &target).await;
     let (breaking, mut breaking_server) = connected(proxy.address(), &target).await;
     proxy.set(Fault::blackhole(Directions::ToTarget, AtHeal::Deliver)).await.expect("set");
-    ending.shutdown().await.expect("the proxy takes the end");
+    ending.shutdown().await.expect("the shutdown succeeds");
     breaking.set_zero_linger().expect("it is open");
     drop(breaking);
-    // Its answers have nowhere to go, and it must not learn that.
-    send(&mut breaking_server, b"to nobody").await;
+    // The client is gone, but the server must not notice yet.
+    send(&mut breaking_server, b"undeliverable").await;
     receives_nothing(&mut ending_server).await;
     receives_nothing(&mut breaking_server).await;
     proxy.set(Fault::pass()).await.expect("set");
@@ -176,19 +176,19 @@ async fn a_hold_keeps_ends_and_resets_back_too() {
 }
 
 #[tokio::test]
-async fn a_hold_takes_a_bounded_amount_and_then_the_sender_waits() {
-    const MOST: usize = 64 << 20;
+async fn a_hold_buffers_a_bounded_amount_and_then_blocks_the_sender() {
+    const MAX_BYTES: usize = 64 << 20;
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     proxy.set(HOLD).await.expect("set");
     let piece = many(251 << 8);
     let mut sent = 0;
-    // Until the sender has had to wait for a while.
+    // Send until the sender blocks.
     while let Ok(written) = tokio::time::timeout(Duration::from_millis(200), client.write(&piece[sent % 251..])).await {
         sent += written.expect("the connection lives");
-        assert!(sent < MOST, "{sent} bytes were taken");
+        assert!(sent < MAX_BYTES, "{sent} bytes were buffered");
     }
-    assert!(sent > 1 << 20, "the queue takes some: {sent}");
+    assert!(sent > 1 << 20, "too little was buffered: {sent}");
     proxy.set(Fault::pass()).await.expect("set");
     receives(&mut server, &many(sent)).await;
 }
@@ -210,7 +210,7 @@ async fn a_delay_delays_each_piece_and_keeps_the_order() {
     send(&mut server, b"back").await;
     receives(&mut client, b"back").await;
     assert!(began.elapsed() >= delay - jitter, "{:?}", began.elapsed());
-    // What is on its way when the delay ends comes at once.
+    // Delayed bytes arrive at once when the delay is removed.
     proxy.set(Fault::delay(Duration::from_secs(3600), Duration::ZERO)).await.expect("set");
     send(&mut client, b"late").await;
     receives_nothing(&mut server).await;
@@ -219,7 +219,7 @@ async fn a_delay_delays_each_piece_and_keeps_the_order() {
 }
 
 #[tokio::test]
-async fn a_throttle_gives_all_connections_together_so_many_bytes_a_second() {
+async fn a_throttle_limits_the_total_bandwidth_of_all_connections() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     let (mut other, mut other_server) = connected(proxy.address(), &target).await;
@@ -236,7 +236,7 @@ async fn a_throttle_gives_all_connections_together_so_many_bytes_a_second() {
 }
 
 #[tokio::test]
-async fn a_reset_now_resets_once() {
+async fn a_reset_affects_only_current_connections() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     let (mut other, _other_server) = connected(proxy.address(), &target).await;
@@ -271,7 +271,7 @@ async fn a_proxy_that_is_dropped_resets_its_connections_and_gives_up_its_port() 
     is_reset(&mut client).await;
     is_reset(&mut server).await;
     soon(async {
-        // The task ends a moment after the drop; the port is free once it has.
+        // The port is released when the task ends, shortly after the drop.
         while tokio::net::TcpListener::bind(address).await.is_err() {
             tokio::task::yield_now().await;
         }

@@ -1,5 +1,5 @@
-//! The proxy's one task: listens, keeps the connections, changes the fault. Nothing in here is shared, so a fault is in force
-//! for all connections or for none.
+//! The task that listens, owns the connections and switches faults. One task does all three, so a new fault applies to
+//! all connections at once.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,18 +13,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Counts;
-use super::connection::{Wire, relay};
-use super::direction::{Direction, Way};
+use super::AtomicCounters;
+use super::connection::{Socket, Wire, relay};
+use super::direction::Direction;
 use super::fault::{Connections, Fault};
-use super::socket::Socket;
 
 /// How many connections may wait to be accepted.
 const BACKLOG: u32 = 1024;
-/// How long the proxy waits after it could not accept a connection: the process has no file descriptor left, as a rule.
+/// The pause after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-/// What the proxy's owner asks for.
+/// A request from the proxy's owner.
 pub(super) enum Command {
     Set(Fault, oneshot::Sender<io::Result<()>>),
     Reset(oneshot::Sender<()>),
@@ -33,7 +32,7 @@ pub(super) enum Command {
 /// The state of the task.
 pub(super) struct Server {
     address: SocketAddr,
-    /// Bound to the address and never listening: keeps the port while nobody listens, so that nobody else gets it.
+    /// Bound but never listening. It keeps the port while the proxy refuses connections.
     _port: TcpSocket,
     listener: Option<TcpListener>,
     fault: watch::Sender<Fault>,
@@ -41,30 +40,22 @@ pub(super) struct Server {
     tasks: JoinSet<()>,
     /// The connections, the oldest first.
     alive: VecDeque<AbortHandle>,
-    /// When the oldest one is reset.
+    /// When to reset the oldest connection.
     next_flap: Option<Instant>,
 }
 
 impl Server {
     /// Listens on a free port.
-    pub(super) fn bind(target: String, counts: Arc<Counts>) -> io::Result<Server> {
+    pub(super) fn bind(target: String, counts: Arc<AtomicCounters>) -> io::Result<Server> {
         let port = bound(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
         let address = port.local_addr()?;
         let listener = bound(address)?.listen(BACKLOG)?;
         let fault = watch::Sender::new(Fault::pass());
-        let direction = |way| Direction::new(way, fault.subscribe());
-        let (to_target, to_client) = (direction(Way::ToTarget), direction(Way::ToClient));
+        let to_target = Direction::new(fault.subscribe(), |fault| fault.to_target);
+        let to_client = Direction::new(fault.subscribe(), |fault| fault.to_client);
         let wire = Wire { target: target.into(), to_target, to_client, counts };
-        Ok(Server {
-            address,
-            _port: port,
-            listener: Some(listener),
-            fault,
-            wire,
-            tasks: JoinSet::new(),
-            alive: VecDeque::new(),
-            next_flap: None,
-        })
+        let (tasks, alive) = (JoinSet::new(), VecDeque::new());
+        Ok(Server { address, _port: port, listener: Some(listener), fault, wire, tasks, alive, next_flap: None })
     }
 
     pub(super) fn address(&self) -> SocketAddr {
@@ -77,7 +68,7 @@ impl Server {
             tokio::select! {
                 command = commands.recv() => match command {
                     None => return,
-                    // Whoever asked may have stopped waiting.
+                    // The caller may have stopped waiting.
                     Some(Command::Set(fault, done)) => {
                         let _ = done.send(self.set(fault).await);
                     }
@@ -111,7 +102,7 @@ impl Server {
         if fault.connections == Connections::Refuse {
             self.listener = None;
         }
-        // Under the old fault: nothing that was kept back may slip through before the reset.
+        // Reset while the old fault is still in effect, so that no held byte slips through.
         if fault.connections != Connections::Accept || before.resets_before(&fault) {
             self.reset_all().await;
         }
@@ -147,7 +138,7 @@ impl Server {
     }
 }
 
-/// A socket bound to an address that another one of ours may be bound to as well, as long as that one does not listen.
+/// Binds with `SO_REUSEADDR`, so that the listener can share its address with `_port`.
 fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;

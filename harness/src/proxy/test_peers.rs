@@ -10,12 +10,12 @@ use tokio::time::timeout;
 
 use super::FaultProxy;
 
-/// What must come has come after this time, or the test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How long is looked for what must not come. Too short, it would only be seen less often.
-const GLANCE: Duration = Duration::from_millis(50);
+/// The timeout for an expected event.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to watch for an event that must not happen. A short time can miss a bug, but cannot fail a correct proxy.
+const SILENCE: Duration = Duration::from_millis(50);
 
-/// What is behind a proxy.
+/// The server that a proxy relays to.
 pub(super) struct Target {
     listener: TcpListener,
     pub(super) address: SocketAddr,
@@ -33,25 +33,25 @@ impl Target {
     }
 
     pub(super) async fn accepts_nothing(&self) {
-        let accepted = timeout(GLANCE, self.listener.accept()).await;
+        let accepted = timeout(SILENCE, self.listener.accept()).await;
         assert!(accepted.is_err(), "a connection came through: {accepted:?}");
     }
 }
 
-/// A proxy before a target of its own.
+/// Starts a target and a proxy in front of it.
 pub(super) async fn proxy_and_target() -> (FaultProxy, Target) {
     let target = Target::start().await;
     (FaultProxy::start(target.address).await.expect("there is a free port"), target)
 }
 
-/// Waits for what must come.
+/// Awaits an expected event, with a timeout.
 #[track_caller]
 pub(super) fn soon<T>(what: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
-    async move { timeout(PATIENCE, what).await.unwrap_or_else(|_| panic!("{caller}: it did not come in {PATIENCE:?}")) }
+    async move { timeout(TIMEOUT, what).await.unwrap_or_else(|_| panic!("{caller}: timed out after {TIMEOUT:?}")) }
 }
 
-/// A connection through a proxy: its two ends, which have spoken to each other.
+/// Connects through a proxy and returns both ends, after they have exchanged bytes.
 pub(super) async fn connected(address: SocketAddr, target: &Target) -> (TcpStream, TcpStream) {
     let mut client = soon(TcpStream::connect(address)).await.expect("the proxy accepts");
     let mut server = target.accept().await;
@@ -61,16 +61,16 @@ pub(super) async fn connected(address: SocketAddr, target: &Target) -> (TcpStrea
 }
 
 pub(super) async fn send(to: &mut TcpStream, bytes: &[u8]) {
-    soon(to.write_all(bytes)).await.expect("the socket takes bytes");
+    soon(to.write_all(bytes)).await.expect("the write succeeds");
 }
 
 pub(super) async fn receives(from: &mut TcpStream, bytes: &[u8]) {
     let mut received = vec![0; bytes.len()];
-    soon(from.read_exact(&mut received)).await.expect("the bytes come");
-    assert!(received == bytes, "other bytes came");
+    soon(from.read_exact(&mut received)).await.expect("the bytes arrive");
+    assert!(received == bytes, "different bytes arrived");
 }
 
-/// What one end sends comes out of the other one.
+/// Asserts that bytes sent by one end reach the other.
 pub(super) async fn passes(from: &mut TcpStream, to: &mut TcpStream) {
     send(from, b"through?").await;
     receives(to, b"through?").await;
@@ -78,17 +78,17 @@ pub(super) async fn passes(from: &mut TcpStream, to: &mut TcpStream) {
 
 pub(super) async fn receives_nothing(from: &mut TcpStream) {
     let mut byte = [0];
-    let read = timeout(GLANCE, from.read(&mut byte)).await;
+    let read = timeout(SILENCE, from.read(&mut byte)).await;
     assert!(read.is_err(), "something came through: {read:?}");
 }
 
-/// The connection is reset, and not ended.
+/// Asserts that the connection was reset, not closed normally.
 pub(super) async fn is_reset(socket: &mut TcpStream) {
     let read = soon(socket.read(&mut [0; 64])).await;
     assert_eq!(read.expect_err("a reset is an error").kind(), io::ErrorKind::ConnectionReset);
 }
 
-/// The connection is ended, and not reset.
+/// Asserts that the connection was closed normally, not reset.
 pub(super) async fn is_ended(socket: &mut TcpStream) {
-    assert_eq!(soon(socket.read(&mut [0; 64])).await.expect("an end is no error"), 0);
+    assert_eq!(soon(socket.read(&mut [0; 64])).await.expect("a normal close is not an error"), 0);
 }

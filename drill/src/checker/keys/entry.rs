@@ -1,26 +1,26 @@
-//! What an operation does to the state of its key.
+//! The effect of an operation on the state of its key.
 
 use crate::history::{KeyAction, KeyCall, KeyResult, Moment, Operation, Outcome, Value};
 
 /// The state of a key: its value, if it has one.
-pub(super) type State = Option<Value>;
+pub(super) type KeyState = Option<Value>;
 
-/// What an operation needs, and what it makes.
+/// An operation's precondition and resulting state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Right in this state alone, which stays.
-    Is(State),
-    /// Right in every other state, which stays.
-    IsNot(State),
-    /// Right in every state; this one follows.
-    Set(State),
-    /// Right in the first state alone; the second follows.
-    Swap(State, State),
+    /// Requires this state and keeps it.
+    Is(KeyState),
+    /// Requires any other state and keeps it.
+    IsNot(KeyState),
+    /// Produces this state from any state.
+    Set(KeyState),
+    /// Requires the first state and produces the second.
+    Swap(KeyState, KeyState),
 }
 
 impl Effect {
-    /// The state that follows; nothing, if the operation is not right in this one.
-    pub(super) fn after(self, state: State) -> Option<State> {
+    /// The resulting state, or `None` if the operation is not legal in `state`.
+    pub(super) fn after(self, state: KeyState) -> Option<KeyState> {
         match self {
             Effect::Is(needed) => (state == needed).then_some(state),
             Effect::IsNot(refused) => (state != refused).then_some(state),
@@ -29,7 +29,7 @@ impl Effect {
         }
     }
 
-    /// Whether it leaves every state as it is. A write of what is there already does not count: later it may not be there.
+    /// Whether the operation is read-only. A write of the current value is not, because it could take effect later.
     pub(super) fn never_changes(self) -> bool {
         match self {
             Effect::Is(_) | Effect::IsNot(_) => true,
@@ -38,32 +38,32 @@ impl Effect {
         }
     }
 
-    /// Whether it looks at the state.
-    pub(super) fn looks(self) -> bool {
+    /// Whether the operation depends on the state.
+    pub(super) fn reads_state(self) -> bool {
         !matches!(self, Effect::Set(_))
     }
 }
 
-/// An operation that the search has to place, or may.
+/// An operation as the search sees it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
     pub(super) effect: Effect,
     pub(super) invoked: Moment,
-    /// Nothing, if the outcome is unknown: it may be placed at any later time, or not at all.
+    /// `None` if the outcome is unknown. The operation can then be placed at any later time, or omitted.
     pub(super) ended: Option<Moment>,
-    /// Which operation of the key this is.
+    /// The index among the key's operations.
     pub(super) source: usize,
 }
 
 impl Entry {
-    /// The entry of an operation; nothing, if it has no effect and says nothing.
+    /// Converts an operation. Returns `None` if it has no effect and reveals nothing.
     pub(super) fn of(operation: &Operation<KeyCall>, source: usize) -> Option<Entry> {
         let (effect, ended) = match operation.outcome {
             Outcome::Failed => return None,
             Outcome::Unknown => (Entry::effect_if_any(operation.call.action)?, None),
             Outcome::Ok(returned) => (Entry::effect_seen(operation.call.action, returned), operation.ended),
         };
-        assert_eq!(ended.is_some(), matches!(operation.outcome, Outcome::Ok(_)), "a result comes with its end");
+        assert_eq!(ended.is_some(), matches!(operation.outcome, Outcome::Ok(_)), "a result must have an end");
         Some(Entry { effect, invoked: operation.invoked, ended, source })
     }
 
@@ -71,7 +71,7 @@ impl Entry {
         match action {
             KeyAction::Read => None,
             KeyAction::Write(value) => Some(Effect::Set(Some(value))),
-            // An unknown swap that was refused has no effect, and is as if it were left out.
+            // If the swap was rejected, it had no effect. Omitting it covers that case.
             KeyAction::Cas { expected, new } => Some(Effect::Swap(expected, Some(new))),
             KeyAction::Delete => Some(Effect::Set(None)),
         }
@@ -84,7 +84,7 @@ impl Entry {
             (KeyAction::Delete, KeyResult::Done) => Effect::Set(None),
             (KeyAction::Cas { expected, new }, KeyResult::Swapped(true)) => Effect::Swap(expected, Some(new)),
             (KeyAction::Cas { expected, .. }, KeyResult::Swapped(false)) => Effect::IsNot(expected),
-            _ => panic!("a history holds no result of another call: {action:?} gave {returned:?}"),
+            _ => panic!("the result does not match the call: {action:?} gave {returned:?}"),
         }
     }
 }

@@ -1,41 +1,41 @@
-//! A violation of linearizability, for a person.
+//! Describes a violation of linearizability.
 
 use std::fmt;
 
-use super::entry::{Effect, Entry, State};
+use super::entry::{Effect, Entry, KeyState};
 use super::search::Blocked;
 use crate::history::{Key, KeyAction, KeyCall, Operation, Outcome, Value};
 
-/// How many operations that wrote the value in question are shown.
+/// The maximum number of writers in a description.
 const SHOWN_WRITERS: usize = 4;
 
-/// A key whose history no order of its operations explains.
+/// A key whose history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyViolation {
     /// The key.
     pub key: Key,
-    /// The operation that cannot be placed: up to its end the history cannot be explained, and up to the end before it can.
+    /// The operation that cannot be placed. The shortest invalid prefix of the history ends with it.
     pub culprit: Operation<KeyCall>,
-    /// How many operations the longest order that was found has placed before that end.
+    /// The number of operations that the search had placed when it got furthest.
     pub placed: usize,
     /// The last of them, in that order.
     pub last_placed: Vec<Operation<KeyCall>>,
     /// The value of the key after them.
     pub value: Option<Value>,
-    /// What might have come next, and why it could not.
+    /// The operations that could have come next.
     pub stuck: Vec<Stuck>,
-    /// Who wrote the value that the culprit saw, if it saw one: none, or operations that were of no help.
+    /// All operations that tried to write the value which the culprit saw.
     pub writers: Vec<Operation<KeyCall>>,
-    /// Whether the culprit saw a value, so that `writers` says something.
+    /// Whether the culprit saw a value. If not, `writers` has no meaning.
     saw_a_value: bool,
 }
 
-/// An operation that was under way where the search went no further.
+/// An operation that was in flight at the point where the search failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stuck {
     /// The operation.
     pub operation: Operation<KeyCall>,
-    /// Whether its answer would be right at this place; then what follows cannot be explained with it, in any order.
+    /// Whether its response is legal at this point. If so, placing it makes the rest of the history impossible.
     pub right_here: bool,
 }
 
@@ -70,7 +70,7 @@ impl KeyViolation {
     }
 }
 
-fn written(action: KeyAction) -> State {
+fn written(action: KeyAction) -> KeyState {
     match action {
         KeyAction::Write(value) | KeyAction::Cas { new: value, .. } => Some(value),
         KeyAction::Read | KeyAction::Delete => None,
@@ -90,27 +90,21 @@ impl fmt::Display for KeyViolation {
         for operation in &self.last_placed {
             writeln!(f, "    {operation}")?;
         }
-        writeln!(f, "Of the operations that were under way, none leads on:")?;
+        writeln!(f, "Of the operations in flight, none can come next:")?;
         for stuck in &self.stuck {
             let why = if stuck.right_here { "possible here, but then the rest is not" } else { "not with this value" };
             writeln!(f, "    {}: {why}", stuck.operation)?;
         }
-        self.fmt_writers(f)
-    }
-}
-
-impl KeyViolation {
-    fn fmt_writers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.saw_a_value {
             return Ok(());
         }
         if self.writers.is_empty() {
-            return writeln!(f, "Nobody ever wrote the value that it saw.");
+            return writeln!(f, "No operation wrote the value that it saw.");
         }
         if self.writers.iter().all(|writer| writer.outcome == Outcome::Failed) {
-            writeln!(f, "The value that it saw is only that of operations that failed:")?;
+            writeln!(f, "The value that it saw was written only by failed operations:")?;
         } else {
-            writeln!(f, "The value that it saw is that of:")?;
+            writeln!(f, "The value that it saw was written by:")?;
         }
         for writer in self.writers.iter().take(SHOWN_WRITERS) {
             writeln!(f, "    {writer}")?;

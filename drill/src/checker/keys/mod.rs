@@ -1,39 +1,40 @@
-//! Linearizability of operations on single keys.
+//! Checks the linearizability of operations on single keys.
 //!
-//! The search is that of Wing and Gong ("Testing and Verifying Concurrent Objects", JPDC 1993): take an operation that no
-//! other one wholly precedes, see whether its answer is right in the state so far, go on with the rest, and come back if
-//! there is no way. With Lowe's memory of what was tried ("Testing for linearizability", CCPE 2017): the same set of
-//! operations done, in the same state, is not tried twice. For each key by itself.
+//! Each key gets the backtracking search of Wing and Gong ("Testing and Verifying Concurrent Objects", JPDC 1993). The
+//! search *places* operations in an order, one at a time. An operation is *open* if no unplaced operation ended before
+//! it began. It is *legal* if its response matches the current state. The search places an open, legal operation and
+//! backtracks if there is no such operation. It never visits the same set of placed operations with the same state
+//! twice (Lowe, "Testing for linearizability", CCPE 2017).
 //!
-//! Three rules make it fast and lose nothing. Let an operation be *open* if no operation that is not yet placed ended before
-//! it began.
+//! The search ignores failed operations and unknown reads, which have no effect and reveal nothing. Any other unknown
+//! operation has no end, so it precedes nothing. An operation with a result is *definite*.
 //!
-//! 1. **What changes nothing is placed at once.** An open operation whose answer is right in the state so far and that leaves
-//!    the state as it is (a read; a swap that was refused): from any order of the rest, one with it moved to the front follows.
-//! 2. **An unknown operation is placed only for somebody.** It may be left out, so take an order with as few of them as
-//!    possible. What follows such an operation then needs the state that it makes; else it could be left out. So it is tried
-//!    only while an open operation would be right after it that looks at the state. (It has no end, so placing it opens none.)
-//! 3. **Definite operations first, by their ends**: only an order of trying.
+//! Three rules speed up the search without losing any solution:
 //!
-//! A failed operation and an unknown read are not looked at: they have no effect and say nothing. An unknown operation has no
-//! end: it precedes nothing.
+//! 1. **Place a read-only operation as soon as it is open and legal.** Reads and rejected swaps leave the state
+//!    unchanged, so any valid order stays valid if they move to its front.
+//! 2. **Place an unknown operation only if another operation needs it.** Consider a valid order with the fewest unknown
+//!    operations. Each of them is followed by an operation that depends on the state it produces, or it could be
+//!    omitted. That operation is already open, because placing an operation without an end opens no other.
+//! 3. **Try definite operations first, earliest end first.** This affects only the speed.
 //!
-//! Whether the search can pass an end depends on what began before it alone. So the furthest end that it could not pass is the
-//! end of the shortest part of the history that cannot be explained, and the operation that ended there is named.
+//! Whether the search can pass an operation's end depends only on the operations that began earlier. The furthest end
+//! that it fails to pass therefore closes the shortest invalid prefix of the history. A violation names the operation
+//! that ends there.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `entry` | what an operation does to the state |
-//! | `timeline` | beginnings and ends that are not placed yet, as a linked list |
-//! | `placed` | which operations are placed, in few bytes |
+//! | `entry` | an operation's effect on the state |
+//! | `events` | a linked list of the starts and ends of unplaced operations |
+//! | `placed` | a compact set of the placed operations |
 //! | `search` | the search |
-//! | `explain` | a violation, for a person |
+//! | `explain` | describes a violation |
 
 mod entry;
+mod events;
 mod explain;
 mod placed;
 mod search;
-mod timeline;
 
 #[cfg(test)]
 mod keys_test;
@@ -42,39 +43,38 @@ mod speed_test;
 
 use std::collections::BTreeMap;
 
-use super::{Bounds, Undecided, Verdict};
+use super::{Bounds, Conclusion, Undecided};
 use crate::history::{KeyCall, KeyHistory, Operation};
 use entry::Entry;
-use search::{Found, Search};
+use search::{Search, SearchResult};
 
 pub use explain::{KeyViolation, Stuck};
 
-/// Whether every operation can have taken effect at one moment between its beginning and its end, by what was answered.
+/// Checks whether every operation can have taken effect at one instant between its start and its end.
 ///
-/// All keys are absent at the beginning. Of several keys with a violation, the smallest is named; a violation of one key
-/// counts, also if another key could not be decided.
-pub fn linearizable(history: &KeyHistory, bounds: &Bounds) -> Verdict<KeyViolation> {
+/// All keys are initially absent. The result names the smallest key with a violation, even if another key is undecided.
+pub fn linearizable(history: &KeyHistory, bounds: &Bounds) -> Conclusion<KeyViolation> {
     let mut keys: BTreeMap<_, Vec<Operation<KeyCall>>> = BTreeMap::new();
     for operation in history.operations() {
         keys.entry(operation.call.key).or_default().push(operation.clone());
     }
-    let deadline = bounds.deadline();
+    let deadline = std::time::Instant::now().checked_add(bounds.time);
     let mut undecided = None;
     for (key, operations) in keys {
         let entries: Vec<Entry> =
             operations.iter().enumerate().filter_map(|(source, operation)| Entry::of(operation, source)).collect();
         match Search::new(&entries, bounds.memory_bytes, deadline).run() {
-            Found::Order => {}
-            Found::None(stuck) => {
-                return Verdict::Violation(Box::new(KeyViolation::new(key, &operations, &entries, &stuck)));
+            SearchResult::Order => {}
+            SearchResult::None(stuck) => {
+                return Conclusion::Violation(Box::new(KeyViolation::new(key, &operations, &entries, &stuck)));
             }
-            Found::TimeIsUp => {
+            SearchResult::TimeIsUp => {
                 undecided.get_or_insert(Undecided::Time { key, allowed: bounds.time });
             }
-            Found::MemoryIsFull => {
+            SearchResult::MemoryIsFull => {
                 undecided.get_or_insert(Undecided::Memory { key, allowed_bytes: bounds.memory_bytes });
             }
         }
     }
-    undecided.map_or(Verdict::Ok, Verdict::Undecided)
+    undecided.map_or(Conclusion::Ok, Conclusion::Undecided)
 }

@@ -1,12 +1,12 @@
-//! Which operations are placed, in few bytes.
+//! A compact set of the placed operations.
 //!
-//! Definite operations are placed nearly in the order of their beginnings: all before some of them, then a few here and there
-//! among those that run at the same time, then none. So of their bits only those between are kept. Unknown operations may be
-//! left behind for ever; they have bits of their own, or one of them would keep all that follow it in the key.
+//! Definite operations are placed almost in invocation order. Their bitmap is a run of ones, a short mixed window, and
+//! a run of zeros, so a cache key needs only the window. An unknown operation may never be placed, which would keep the
+//! window open. Unknown operations therefore have a separate bitmap.
 
-use super::entry::{Entry, State};
+use super::entry::{Entry, KeyState};
 
-/// Where the bit of an entry is.
+/// The position of an entry's bit.
 #[derive(Clone, Copy, Debug)]
 struct Bit {
     definite: bool,
@@ -29,7 +29,7 @@ pub(super) struct Placed {
 }
 
 impl Placed {
-    /// None of these is placed.
+    /// Creates the empty set.
     pub(super) fn none(entries: &[Entry]) -> Placed {
         let (mut definite, mut unknown) = (0usize, 0usize);
         let bit = |entry: &Entry| {
@@ -54,7 +54,7 @@ impl Placed {
         self.missing
     }
 
-    /// Notes that an entry is placed, which it was not.
+    /// Adds an entry that is not in the set.
     pub(super) fn insert(&mut self, entry: u32) {
         let Bit { definite, word, mask } = self.bits[entry as usize];
         let words = if definite { &mut self.definite } else { &mut self.unknown };
@@ -69,11 +69,11 @@ impl Placed {
         }
     }
 
-    /// Notes that an entry is not placed, which it was.
+    /// Removes an entry that is in the set.
     pub(super) fn remove(&mut self, entry: u32) {
         let Bit { definite, word, mask } = self.bits[entry as usize];
         let words = if definite { &mut self.definite } else { &mut self.unknown };
-        assert_ne!(words[word as usize] & mask, 0, "only what is placed can be taken back");
+        assert_ne!(words[word as usize] & mask, 0, "only a placed operation can be removed");
         words[word as usize] &= !mask;
         if definite {
             self.missing += 1;
@@ -84,14 +84,14 @@ impl Placed {
         }
     }
 
-    /// The placed operations and a state, as a key: equal if and only if both are.
-    pub(super) fn key(&self, state: State) -> Box<[u64]> {
+    /// Encodes the set and a state as a cache key. Two keys are equal if and only if their sets and states are.
+    pub(super) fn key(&self, state: KeyState) -> Box<[u64]> {
         let window = &self.definite[self.full.min(self.empty)..self.empty];
         let mut key = Vec::with_capacity(3 + self.unknown.len() + window.len());
         key.push(u64::from(state.is_some()));
         key.push(state.map_or(0, |value| value.0));
         key.push(self.full as u64);
-        // Always as many words as there are unknown operations, so that the window begins at one place.
+        // This bitmap has a fixed length, so the window always starts at the same offset.
         key.extend_from_slice(&self.unknown);
         key.extend_from_slice(window);
         key.into_boxed_slice()

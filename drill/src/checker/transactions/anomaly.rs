@@ -1,74 +1,85 @@
-//! What can be wrong with transactions, for a person. The names in brackets are Adya's.
+//! The anomalies that a history of transactions can show. Names such as G1a are Adya's.
 
 use std::fmt;
 
 use crate::history::{Element, Key, Operation, TransactionCall};
 
-type Transaction = Box<Operation<TransactionCall>>;
+type Evidence = Box<Operation<TransactionCall>>;
 
-/// A history of transactions that no order of them explains.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A history of transactions that is not strictly serializable.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{anomaly}")]
 pub struct TransactionViolation {
-    /// What is wrong.
+    /// The first anomaly found.
     pub anomaly: Anomaly,
 }
 
-/// What is wrong.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An anomaly, with the transactions that prove it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Anomaly {
-    /// A list shows what nobody appended to this key.
-    NeverAppended { key: Key, element: Element, reader: Transaction },
-    /// A list shows an append of a transaction that failed (G1a).
-    FailedAppendSeen { key: Key, element: Element, writer: Transaction, reader: Transaction },
+    /// A list shows an element that was never appended to this key.
+    #[error("{} was read from {key} but never appended:\n    {reader}\n", .element.0)]
+    NeverAppended { key: Key, element: Element, reader: Evidence },
+    /// A list shows an append of a failed transaction (G1a).
+    #[error("{} was read from {key} although its transaction failed (G1a):\n    {writer}\n    {reader}\n", .element.0)]
+    FailedAppendSeen { key: Key, element: Element, writer: Evidence, reader: Evidence },
     /// A list shows one append twice.
-    DoubledAppend { key: Key, element: Element, reader: Transaction },
-    /// A list shows some of what a transaction appended to this key and not all of it, or in another order (G1b).
-    TornAppends { key: Key, writer: Transaction, reader: Transaction },
-    /// A transaction does not see its own appends where they belong, or two of its reads see different states.
-    NotOneState { key: Key, transaction: Transaction },
-    /// Two lists of a key of which none is the beginning of the other.
-    DifferentOrders { key: Key, one: Transaction, other: Transaction },
-    /// An acknowledged append is in no list, and a list was read after it was acknowledged.
-    LostAppend { key: Key, element: Element, writer: Transaction, reader: Transaction },
-    /// Transactions of which each must come before the next, and the last one before the first.
+    #[error("{} was appended to {key} once but appears twice:\n    {reader}\n", .element.0)]
+    DoubledAppend { key: Key, element: Element, reader: Evidence },
+    /// A list shows a transaction's appends to this key only in part, or out of order (G1b).
+    #[error("a transaction's appends to {key} appear in part or out of order (G1b):\n    {writer}\n    {reader}\n")]
+    TornAppends { key: Key, writer: Evidence, reader: Evidence },
+    /// A transaction does not see its own appends at the end of the list, or two of its reads see different states.
+    #[error("a transaction's reads of {key} do not show one state followed by its own appends:\n    {transaction}\n")]
+    NotOneState { key: Key, transaction: Evidence },
+    /// Neither of two lists is a prefix of the other.
+    #[error("neither of two lists of {key} is a prefix of the other:\n    {one}\n    {other}\n")]
+    DifferentOrders { key: Key, one: Evidence, other: Evidence },
+    /// An acknowledged append is in no list, although a list was read after the acknowledgement.
+    #[error("a later read lacks the acknowledged append of {} to {key}:\n    {writer}\n    {reader}\n", .element.0)]
+    LostAppend { key: Key, element: Element, writer: Evidence, reader: Evidence },
+    /// Each transaction must precede the next, and the last must precede the first.
+    #[error(fmt = fmt_cycle)]
     Cycle { kind: CycleKind, real_time: bool, edges: Vec<CycleEdge> },
-    /// Two transactions that appended have one txn id.
-    SameTxnId { one: Transaction, other: Transaction },
-    /// The first must come before the second, and their txn ids say otherwise.
-    TxnIdsAgainstOrder { before: Transaction, after: Transaction, dependency: Dependency },
+    /// Two writing transactions have the same txn id.
+    #[error("two writing transactions have the same txn id:\n    {one}\n    {other}\n")]
+    SameTxnId { one: Evidence, other: Evidence },
+    /// The txn ids of two transactions contradict their dependency.
+    #[error("txn ids contradict the order:\n    {before}\n    {after}\nThe first comes first because {dependency}.\n")]
+    TxnIdsAgainstOrder { before: Evidence, after: Evidence, dependency: Dependency },
 }
 
-/// What a cycle is made of, real time aside.
+/// The class of a cycle, by its edges other than real time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CycleKind {
-    /// Writes alone (G0): dirty writes.
+    /// Only write-write edges (G0): dirty writes.
     Writes,
-    /// Writes, and reads of them (G1c): circular flow of information.
+    /// Write-write and write-read edges (G1c): circular information flow.
     Information,
-    /// One read of what another one then overwrote (G-single): read skew, lost updates.
+    /// Exactly one read-write edge (G-single): read skew or a lost update.
     OneAntiDependency,
-    /// Several of these (G2): write skew.
+    /// Several read-write edges (G2): write skew.
     AntiDependencies,
 }
 
 /// Why a transaction comes before another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dependency {
-    /// It appended to this key before the other did.
+    /// The first appended to this key before the second did.
     WriteWrite(Key),
-    /// The other read what it appended to this key.
+    /// The second read the first's append to this key.
     WriteRead(Key),
-    /// It read this key without what the other appended.
+    /// The first read this key and did not see the second's append.
     ReadWrite(Key),
-    /// It had ended when the other began.
+    /// The first ended before the second began.
     RealTime,
 }
 
-/// One step of a cycle, to the transaction of the next edge; from the last one to that of the first.
+/// One edge of a cycle. It leads to the transaction of the next edge, and the last edge leads back to the first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CycleEdge {
     /// The transaction.
-    pub from: Transaction,
+    pub from: Evidence,
     /// Why it comes before the next one.
     pub dependency: Dependency,
 }
@@ -77,7 +88,7 @@ impl fmt::Display for CycleKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             CycleKind::Writes => "G0, writes in different orders",
-            CycleKind::Information => "G1c, each saw something of the next",
+            CycleKind::Information => "G1c, circular information flow",
             CycleKind::OneAntiDependency => "G-single, read skew",
             CycleKind::AntiDependencies => "G2, write skew",
         })
@@ -95,54 +106,8 @@ impl fmt::Display for Dependency {
     }
 }
 
-impl fmt::Display for TransactionViolation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.anomaly.fmt(f)
-    }
-}
-
-impl fmt::Display for Anomaly {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Anomaly::NeverAppended { key, element, reader } => {
-                writeln!(f, "nobody appended {} to {key}, and it was read:\n    {reader}", element.0)
-            }
-            Anomaly::FailedAppendSeen { key, element, writer, reader } => {
-                let seen = element.0;
-                writeln!(f, "{seen} of {key} was read and its transaction failed (G1a):\n    {writer}\n    {reader}")
-            }
-            Anomaly::DoubledAppend { key, element, reader } => {
-                writeln!(f, "{} was appended to {key} once and is there twice:\n    {reader}", element.0)
-            }
-            Anomaly::TornAppends { key, writer, reader } => writeln!(
-                f,
-                "not all that a transaction appended to {key} is seen, or not in its order (G1b):\n    {writer}\n    {reader}"
-            ),
-            Anomaly::NotOneState { key, transaction } => writeln!(
-                f,
-                "what a transaction read of {key} is not one state with its own appends behind it:\n    {transaction}"
-            ),
-            Anomaly::DifferentOrders { key, one, other } => {
-                writeln!(f, "two lists of {key}, and none is the beginning of the other:\n    {one}\n    {other}")
-            }
-            Anomaly::LostAppend { key, element, writer, reader } => writeln!(
-                f,
-                "{} was appended to {key} and acknowledged, and is not in a list read after that:\n    {writer}\n    {reader}",
-                element.0
-            ),
-            Anomaly::Cycle { kind, real_time, edges } => fmt_cycle(f, *kind, *real_time, edges),
-            Anomaly::SameTxnId { one, other } => {
-                writeln!(f, "two transactions that appended have one txn id:\n    {one}\n    {other}")
-            }
-            Anomaly::TxnIdsAgainstOrder { before, after, dependency } => {
-                writeln!(f, "txn ids are against the order:\n    {before}\n    {after}\nOf the first: {dependency}.")
-            }
-        }
-    }
-}
-
-fn fmt_cycle(f: &mut fmt::Formatter<'_>, kind: CycleKind, real_time: bool, edges: &[CycleEdge]) -> fmt::Result {
-    let real_time = if real_time { ", against real time" } else { "" };
+fn fmt_cycle(kind: &CycleKind, real_time: &bool, edges: &[CycleEdge], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let real_time = if *real_time { ", against real time" } else { "" };
     writeln!(
         f,
         "each of these transactions must come before the next, and the last before the first ({kind}{real_time}):"

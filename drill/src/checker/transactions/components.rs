@@ -1,9 +1,9 @@
-//! Strongly connected components (Tarjan, "Depth-First Search and Linear Graph Algorithms", SIAM J. Comput. 1972), with a
-//! stack of its own: a path through a history is as long as the history.
+//! Strongly connected components (Tarjan, "Depth-First Search and Linear Graph Algorithms", SIAM J. Comput. 1972). The
+//! search uses an explicit stack, because a path can be as long as the history.
 
 use super::graph::{Graph, Node};
 
-/// A number that no node has.
+/// Marks an unvisited node.
 const NONE: u32 = u32::MAX;
 
 /// A node that is being visited, and which of its edges is next.
@@ -15,9 +15,9 @@ struct Visit {
 struct Tarjan<'a> {
     graph: &'a Graph,
     kinds: u8,
-    /// In which order nodes were met.
-    met: Vec<u32>,
-    /// The earliest node that can be reached, as far as known.
+    /// The discovery order of each node.
+    order: Vec<u32>,
+    /// The lowest discovery order known to be reachable from each node.
     low: Vec<u32>,
     on_stack: Vec<bool>,
     stack: Vec<Node>,
@@ -26,13 +26,13 @@ struct Tarjan<'a> {
     components: Vec<Vec<Node>>,
 }
 
-/// The components of more than one node, by edges of these kinds (`graph::kinds`).
+/// Returns the components with more than one node, following only edges in the mask `kinds`.
 pub(super) fn components(graph: &Graph, kinds: u8) -> Vec<Vec<Node>> {
     let nodes = graph.nodes() as usize;
     let mut tarjan = Tarjan {
         graph,
         kinds,
-        met: vec![NONE; nodes],
+        order: vec![NONE; nodes],
         low: vec![NONE; nodes],
         on_stack: vec![false; nodes],
         stack: Vec::new(),
@@ -41,7 +41,7 @@ pub(super) fn components(graph: &Graph, kinds: u8) -> Vec<Vec<Node>> {
         components: Vec::new(),
     };
     for node in 0..graph.nodes() {
-        if tarjan.met[node as usize] == NONE {
+        if tarjan.order[node as usize] == NONE {
             tarjan.visit_from(node);
         }
     }
@@ -50,7 +50,7 @@ pub(super) fn components(graph: &Graph, kinds: u8) -> Vec<Vec<Node>> {
 
 impl Tarjan<'_> {
     fn visit_from(&mut self, root: Node) {
-        self.meet(root);
+        self.enter(root);
         while let Some(visit) = self.visits.last_mut() {
             let node = visit.node;
             let Some(edge) = self.graph.from(node).get(visit.edge) else {
@@ -63,16 +63,16 @@ impl Tarjan<'_> {
                 continue;
             }
             let to = edge.to as usize;
-            if self.met[to] == NONE {
-                self.meet(edge.to);
+            if self.order[to] == NONE {
+                self.enter(edge.to);
             } else if self.on_stack[to] {
-                self.low[node as usize] = self.low[node as usize].min(self.met[to]);
+                self.low[node as usize] = self.low[node as usize].min(self.order[to]);
             }
         }
     }
 
-    fn meet(&mut self, node: Node) {
-        self.met[node as usize] = self.count;
+    fn enter(&mut self, node: Node) {
+        self.order[node as usize] = self.count;
         self.low[node as usize] = self.count;
         self.count += 1;
         self.on_stack[node as usize] = true;
@@ -86,7 +86,7 @@ impl Tarjan<'_> {
             let parent = parent.node as usize;
             self.low[parent] = self.low[parent].min(low);
         }
-        if low != self.met[node as usize] {
+        if low != self.order[node as usize] {
             return;
         }
         let from =

@@ -20,7 +20,7 @@ fn found(graph: &Graph) -> BTreeSet<Vec<Node>> {
     components(graph, kinds::ALL).into_iter().map(sorted).collect()
 }
 
-/// By who reaches whom.
+/// Computes the components naively, from mutual reachability.
 fn expected(nodes: u32, edges: &[(Node, Node)]) -> BTreeSet<Vec<Node>> {
     let count = nodes as usize;
     let mut reaches = vec![vec![false; count]; count];
@@ -40,7 +40,7 @@ fn expected(nodes: u32, edges: &[(Node, Node)]) -> BTreeSet<Vec<Node>> {
 }
 
 #[test]
-fn components_are_those_that_reach_each_other() {
+fn components_are_sets_of_mutually_reachable_nodes() {
     for seed in 0..2_000 {
         let mut random = StdRng::seed_from_u64(seed);
         let nodes = random.random_range(1..9);
@@ -61,7 +61,7 @@ fn a_path_as_long_as_a_history_needs_no_deep_stack() {
 }
 
 #[test]
-fn edges_of_other_kinds_are_passed_over() {
+fn edges_of_other_kinds_are_ignored() {
     let graph = graph(2, &[(0, 1), (1, 0)]);
     assert!(components(&graph, kinds::READ_WRITE).is_empty());
     assert_eq!(components(&graph, kinds::READ_WRITE | kinds::WRITE_WRITE).len(), 1);

@@ -1,4 +1,4 @@
-//! Which kind of cycle there is, and a short one of it.
+//! Finds a short dependency cycle and classifies it.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -7,57 +7,57 @@ use super::components::components;
 use super::facts::Facts;
 use super::graph::{Edge, Graph, Node, kinds};
 
-/// How many nodes, or edges, of a component a cycle is searched from: the shortest one found is shown.
+/// The number of start nodes or edges to try in a component. The shortest cycle found is reported.
 const STARTS: usize = 64;
 
-/// Kinds of edges in the order in which cycles of them are looked for: what needs fewer kinds is worse, and easier to see.
+/// The edge masks, in search order. A cycle with fewer kinds of edge is more severe and easier to understand.
 const LEVELS: [(u8, CycleKind); 3] = [
     (kinds::WRITE_WRITE, CycleKind::Writes),
     (kinds::WRITE_WRITE | kinds::WRITE_READ, CycleKind::Information),
     (kinds::WRITE_WRITE | kinds::WRITE_READ | kinds::READ_WRITE, CycleKind::AntiDependencies),
 ];
 
-/// A cycle of the worst kind that there is; nothing, if there is none.
+/// Returns a cycle of the most severe class, if the graph has any cycle.
 pub(super) fn find(facts: &Facts<'_>, graph: &Graph) -> Option<Anomaly> {
     if components(graph, kinds::ALL).is_empty() {
         return None;
     }
     for real_time in [false, true] {
         for (level, kind) in LEVELS {
-            let allowed = level | kinds::BEHIND | if real_time { kinds::REAL_TIME } else { 0 };
+            let allowed = level | kinds::UNSEEN | if real_time { kinds::REAL_TIME } else { 0 };
             let components = components(graph, allowed);
             let Some(smallest) = components.into_iter().min_by_key(Vec::len) else { continue };
             let members: HashSet<Node> = smallest.iter().copied().collect();
-            let search = Search { graph, members, allowed };
+            let search = CycleSearch { graph, members, allowed };
             let (cycle, kind) = match kind {
                 CycleKind::AntiDependencies => search.cycle_with_few_anti_dependencies(),
                 kind => (search.short_cycle(), kind),
             };
-            return Some(Anomaly::Cycle { kind, real_time, edges: told(facts, graph, &cycle) });
+            return Some(Anomaly::Cycle { kind, real_time, edges: describe(facts, graph, &cycle) });
         }
     }
-    panic!("a component by edges of all kinds is one of the last level")
+    panic!("the last level allows all edges, so it must find the component")
 }
 
-/// The cycle by its transactions: what goes behind the end of a list and on from there is one dependency, and so is real time
-/// that goes through others.
-fn told(facts: &Facts<'_>, graph: &Graph, cycle: &[Edge]) -> Vec<CycleEdge> {
+/// Reduces a cycle to its transactions. A path through an end node becomes one dependency, and so does a run of
+/// real-time edges.
+fn describe(facts: &Facts<'_>, graph: &Graph, cycle: &[Edge]) -> Vec<CycleEdge> {
     let before = |place: usize| cycle[(place + cycle.len() - 1) % cycle.len()];
-    let goes_on = |place: usize| cycle[place].kind == kinds::REAL_TIME && before(place).kind == kinds::REAL_TIME;
-    let kept = (0..cycle.len()).filter(|place| graph.is_transaction(cycle[*place].from) && !goes_on(*place));
-    let told = |edge: Edge| CycleEdge { from: facts.transaction(edge.from), dependency: edge.dependency() };
-    kept.map(|place| told(cycle[place])).collect()
+    let continues_run = |place: usize| cycle[place].kind == kinds::REAL_TIME && before(place).kind == kinds::REAL_TIME;
+    let kept = (0..cycle.len()).filter(|place| graph.is_transaction(cycle[*place].from) && !continues_run(*place));
+    let describe = |edge: Edge| CycleEdge { from: facts.transaction(edge.from), dependency: edge.dependency() };
+    kept.map(|place| describe(cycle[place])).collect()
 }
 
 /// A search for cycles within a component.
-struct Search<'a> {
+struct CycleSearch<'a> {
     graph: &'a Graph,
     members: HashSet<Node>,
     allowed: u8,
 }
 
-impl Search<'_> {
-    /// A short cycle, by any edges that are allowed.
+impl CycleSearch<'_> {
+    /// Finds a short cycle of allowed edges.
     fn short_cycle(&self) -> Vec<Edge> {
         let mut starts: Vec<Node> = self.members.iter().copied().collect();
         starts.sort_unstable();
@@ -85,7 +85,7 @@ impl Search<'_> {
         (cycle, kind)
     }
 
-    /// The shortest path of at least one edge, in breadth.
+    /// Finds the shortest non-empty path by breadth-first search.
     fn path(&self, from: Node, to: Node, allowed: u8) -> Option<Vec<Edge>> {
         let mut reached_by: HashMap<Node, Edge> = HashMap::new();
         let mut queue = VecDeque::from([from]);

@@ -1,7 +1,7 @@
-//! The transactions that count, what they append, and what they read of others.
+//! Indexes the appends and reads of a history by key.
 //!
-//! A transaction sees its own appends at the end of a list. They are cut off here, so a [`Read`] is the state that the
-//! transaction found.
+//! A transaction sees its own appends at the end of a list. They are stripped here, so a [`Read`] shows the state
+//! before the transaction.
 
 use std::collections::HashMap;
 
@@ -9,60 +9,60 @@ use super::anomaly::Anomaly;
 use crate::checker::Undecided;
 use crate::history::{Element, Key, Operation, Outcome, Step, TransactionCall, TransactionHistory, TransactionResult};
 
-/// A transaction of the history, by its place.
+/// A transaction's index in the history.
 pub(super) type TransactionNumber = u32;
 
-/// Why there are no facts: an anomaly, or a history that says nothing.
-pub(super) enum NoFacts {
+/// Why a check ends early: an anomaly, or an ambiguous history.
+pub(super) enum EarlyResult {
     Wrong(Box<Anomaly>),
     Undecided(Undecided),
 }
 
-impl From<Anomaly> for NoFacts {
-    fn from(anomaly: Anomaly) -> NoFacts {
-        NoFacts::Wrong(Box::new(anomaly))
+impl From<Anomaly> for EarlyResult {
+    fn from(anomaly: Anomaly) -> EarlyResult {
+        EarlyResult::Wrong(Box::new(anomaly))
     }
 }
 
-/// What a transaction found in a key.
+/// The list that a transaction read from a key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Read<'a> {
     pub(super) reader: TransactionNumber,
     pub(super) list: &'a [Element],
 }
 
-/// What is known of a key.
+/// The reads and appends of one key.
 #[derive(Debug, Default)]
 pub(super) struct KeyFacts<'a> {
     /// At most one for each transaction.
     pub(super) reads: Vec<Read<'a>>,
-    /// Who appended what, failed transactions included.
+    /// The writer of each element, including failed transactions.
     pub(super) appender: HashMap<Element, TransactionNumber>,
-    /// What each transaction appended, in its order.
+    /// The elements that each transaction appended, in order.
     pub(super) appended: HashMap<TransactionNumber, Vec<Element>>,
 }
 
-/// What is known.
+/// The indexed history.
 #[derive(Debug)]
 pub(super) struct Facts<'a> {
     pub(super) operations: &'a [Operation<TransactionCall>],
-    /// In the order of the keys, so that what is found does not depend on the run.
+    /// Sorted by key, so that the reported anomaly is deterministic.
     pub(super) keys: Vec<(Key, KeyFacts<'a>)>,
 }
 
 impl<'a> Facts<'a> {
-    /// Collects what the history says.
+    /// Indexes a history.
     ///
     /// # Errors
-    /// What a transaction says against itself; an element that two transactions appended.
-    pub(super) fn of(history: &'a TransactionHistory) -> Result<Facts<'a>, NoFacts> {
+    /// If a transaction's reads contradict its own steps, or two transactions appended the same element.
+    pub(super) fn of(history: &'a TransactionHistory) -> Result<Facts<'a>, EarlyResult> {
         let operations = history.operations();
         let mut keys: HashMap<Key, KeyFacts<'a>> = HashMap::new();
         for (number, operation) in (0u32..).zip(operations) {
             for (key, element) in operation.call.appends() {
                 let facts = keys.entry(key).or_default();
                 if facts.appender.insert(element, number).is_some() {
-                    return Err(NoFacts::Undecided(Undecided::SameElementTwice { key, element: element.0 }));
+                    return Err(EarlyResult::Undecided(Undecided::SameElementTwice { key, element: element.0 }));
                 }
                 facts.appended.entry(number).or_default().push(element);
             }
@@ -85,7 +85,7 @@ impl<'a> Facts<'a> {
     }
 }
 
-/// What a transaction found in each key that it read.
+/// The state before a transaction of each key that it read.
 fn found<'a>(
     operation: &'a Operation<TransactionCall>,
     returned: &'a TransactionResult,
@@ -101,7 +101,7 @@ fn found<'a>(
                 let list = lists.next().expect("a history holds a list for each read");
                 let own = own.get(&key).map_or(&[][..], Vec::as_slice);
                 let list = list.strip_suffix(own).ok_or_else(|| not_one_state(key))?;
-                // Its own appends are nowhere else in it, neither earlier ones nor later ones.
+                // The transaction's own appends, earlier or later, must not appear in the rest of the list.
                 if operation.call.appends().any(|(other, element)| other == key && list.contains(&element)) {
                     return Err(not_one_state(key));
                 }

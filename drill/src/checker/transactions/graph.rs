@@ -1,16 +1,16 @@
-//! Dependencies as edges.
+//! The dependency graph of a history.
 
 use super::anomaly::Dependency;
 use super::facts::{Facts, TransactionNumber};
 use super::versions::{KeyVersions, Versions};
 use crate::history::{Key, Moment, Outcome};
 
-/// A node: a transaction, or behind them one for each key, behind the end of its list.
+/// A node's index. The transactions come first, followed by the end node of each key.
 pub(super) type Node = u32;
 
-/// How many of those who read a longest list, and appended what no list shows, get an edge to each other one of that kind.
-/// Two of them are a cycle already.
-const DIRECT_BEHIND: usize = 2;
+/// An unseen writer that also read the longest list needs a direct edge to every other unseen writer. Only this many
+/// get such edges, because two of them already form a cycle.
+const DIRECT_UNSEEN: usize = 2;
 
 /// Kinds of edges, as bits.
 pub(super) mod kinds {
@@ -18,28 +18,27 @@ pub(super) mod kinds {
     pub(in super::super) const WRITE_READ: u8 = 2;
     pub(in super::super) const READ_WRITE: u8 = 4;
     pub(in super::super) const REAL_TIME: u8 = 8;
-    /// From behind the end of a list to one who appended there: part of any dependency.
-    pub(in super::super) const BEHIND: u8 = 16;
+    /// From an end node to an unseen writer. It continues the dependency that leads into the end node.
+    pub(in super::super) const UNSEEN: u8 = 16;
     pub(in super::super) const ALL: u8 = 31;
 }
 
-/// An edge.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Edge {
     pub(super) from: Node,
     pub(super) to: Node,
     /// One of `kinds`.
     pub(super) kind: u8,
-    /// The key that it is about; of no meaning for real time.
+    /// The key that causes the dependency. Unused for real time.
     pub(super) key: Key,
 }
 
-/// All dependencies of those that happened.
+/// The dependencies between committed transactions.
 #[derive(Debug)]
 pub(super) struct Graph {
-    /// How many nodes are transactions; the others stand behind the end of a list.
+    /// The number of transaction nodes.
     transactions: u32,
-    /// Where the edges of each node begin; and their end.
+    /// The offset of each node's first edge in `edges`, followed by the total.
     begin: Vec<u32>,
     edges: Vec<Edge>,
 }
@@ -50,14 +49,14 @@ impl Graph {
         let mut edges = Vec::new();
         for (node, key) in (transactions..).zip(&versions.keys) {
             add_versions(&mut edges, key);
-            add_behind(&mut edges, key, node);
+            add_unseen(&mut edges, key, node);
         }
-        add_real_time(&mut edges, facts, &versions.happened);
+        add_real_time(&mut edges, facts, &versions.committed);
         let nodes = transactions + u32::try_from(versions.keys.len()).expect("fewer than 2^32 keys are in memory");
         Graph::from_edges(transactions, nodes, edges)
     }
 
-    /// The graph of these edges but those from a node to itself. The first nodes are transactions.
+    /// Builds a graph, dropping self-loops. The first `transactions` nodes are transactions.
     pub(super) fn from_edges(transactions: u32, nodes: u32, mut edges: Vec<Edge>) -> Graph {
         edges.retain(|edge| edge.from != edge.to);
         edges.sort_by_key(|edge| edge.from);
@@ -72,7 +71,7 @@ impl Graph {
         Graph { transactions, begin, edges }
     }
 
-    /// How many nodes there are.
+    /// The number of nodes.
     pub(super) fn nodes(&self) -> u32 {
         u32::try_from(self.begin.len() - 1).expect("nodes are numbered by 32 bits")
     }
@@ -82,7 +81,7 @@ impl Graph {
         node < self.transactions
     }
 
-    /// The edges of a node.
+    /// A node's outgoing edges.
     pub(super) fn from(&self, node: Node) -> &[Edge] {
         &self.edges[self.begin[node as usize] as usize..self.begin[node as usize + 1] as usize]
     }
@@ -94,10 +93,10 @@ impl Graph {
 }
 
 impl Edge {
-    /// What it says.
+    /// The dependency that this edge represents.
     ///
     /// # Panics
-    /// If it comes from behind the end of a list: it says nothing alone.
+    /// If the edge leaves an end node, and so is only part of a dependency.
     pub(super) fn dependency(&self) -> Dependency {
         match self.kind {
             kinds::WRITE_WRITE => Dependency::WriteWrite(self.key),
@@ -109,7 +108,7 @@ impl Edge {
     }
 }
 
-/// Among those that a list shows.
+/// Adds the edges that follow from the elements of the longest list.
 fn add_versions(edges: &mut Vec<Edge>, of_key: &KeyVersions) {
     let key = of_key.key;
     for pair in of_key.writers.windows(2) {
@@ -119,59 +118,59 @@ fn add_versions(edges: &mut Vec<Edge>, of_key: &KeyVersions) {
         if let Some(last) = length.checked_sub(1) {
             edges.push(Edge { from: of_key.writers[last], to: *reader, kind: kinds::WRITE_READ, key });
         }
-        // If the next one is its own, whoever is behind that comes after it as a writer anyway.
+        // If the reader wrote the next element itself, write-write edges already order the later writers after it.
         if let Some(next) = of_key.writers.get(*length) {
             edges.push(Edge { from: *reader, to: *next, kind: kinds::READ_WRITE, key });
         }
     }
 }
 
-/// To those whose appends no list shows. Whoever has an edge to the node behind the end comes before all of them, so it must
-/// not be one of them itself.
-fn add_behind(edges: &mut Vec<Edge>, of_key: &KeyVersions, node: Node) {
-    let (key, behind) = (of_key.key, &of_key.behind);
-    if behind.is_empty() {
+/// Adds the edges to unseen writers. An edge into the end node precedes all of them, so it must not start at one of
+/// them.
+fn add_unseen(edges: &mut Vec<Edge>, of_key: &KeyVersions, node: Node) {
+    let (key, unseen) = (of_key.key, &of_key.unseen);
+    if unseen.is_empty() {
         return;
     }
-    edges.extend(behind.iter().map(|to| Edge { from: node, to: *to, kind: kinds::BEHIND, key }));
+    edges.extend(unseen.iter().map(|to| Edge { from: node, to: *to, kind: kinds::UNSEEN, key }));
     if let Some(last) = of_key.writers.last() {
-        assert!(!behind.contains(last), "a list shows all that a transaction appended, or nothing");
+        assert!(!unseen.contains(last), "a list shows all that a transaction appended, or nothing");
         edges.push(Edge { from: *last, to: node, kind: kinds::WRITE_WRITE, key });
     }
     let end = of_key.writers.len();
     let at_end = of_key.reads.iter().filter(|(_, length)| *length == end).map(|(reader, _)| *reader);
-    let (among_them, others): (Vec<TransactionNumber>, Vec<_>) = at_end.partition(|reader| behind.contains(reader));
+    let (among_them, others): (Vec<TransactionNumber>, Vec<_>) = at_end.partition(|reader| unseen.contains(reader));
     edges.extend(others.iter().map(|from| Edge { from: *from, to: node, kind: kinds::READ_WRITE, key }));
-    for from in among_them.iter().take(DIRECT_BEHIND) {
-        edges.extend(behind.iter().map(|to| Edge { from: *from, to: *to, kind: kinds::READ_WRITE, key }));
+    for from in among_them.iter().take(DIRECT_UNSEEN) {
+        edges.extend(unseen.iter().map(|to| Edge { from: *from, to: *to, kind: kinds::READ_WRITE, key }));
     }
 }
 
-/// Real time, without what follows from two other edges of it.
+/// Adds the real-time edges, except those implied by transitivity.
 ///
-/// `last` are those that ended and that nobody who ended is wholly after: they ran at the same time, so there are no more of
-/// them than clients.
-fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, happened: &[bool]) {
+/// `last` holds the ended transactions that precede no other ended transaction. They were concurrent, so there is at
+/// most one per client.
+fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, committed: &[bool]) {
     let mut last: Vec<(Moment, TransactionNumber)> = Vec::new();
-    for (moment, number, is_end) in moments(facts, happened) {
+    for (moment, number, is_end) in moments(facts, committed) {
         let invoked = facts.operations[number as usize].invoked;
         if is_end {
             last.retain(|(ended, _)| *ended > invoked);
             last.push((moment, number));
         } else {
-            // Real time is of no key; zero stands for that.
+            // The key is a placeholder.
             let edge = |from| Edge { from, to: number, kind: kinds::REAL_TIME, key: Key(0) };
             edges.extend(last.iter().map(|(_, from)| edge(*from)));
         }
     }
 }
 
-/// Beginnings and ends of those that happened, in their order: the moment, who, and whether it is an end. Those of which the
-/// outcome is unknown have no end.
-pub(super) fn moments(facts: &Facts<'_>, happened: &[bool]) -> Vec<(Moment, TransactionNumber, bool)> {
+/// The starts and ends of committed transactions in time order, as (moment, transaction, is end). A transaction with an
+/// unknown outcome has no end.
+pub(super) fn moments(facts: &Facts<'_>, committed: &[bool]) -> Vec<(Moment, TransactionNumber, bool)> {
     let mut moments = Vec::with_capacity(2 * facts.operations.len());
     for (number, operation) in (0u32..).zip(facts.operations) {
-        if happened[number as usize] {
+        if committed[number as usize] {
             moments.push((operation.invoked, number, false));
             if let (Outcome::Ok(_), Some(ended)) = (&operation.outcome, operation.ended) {
                 moments.push((ended, number, true));

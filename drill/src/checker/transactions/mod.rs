@@ -1,40 +1,39 @@
-//! Strict serializability of transactions that append to lists and read them.
+//! Checks the strict serializability of transactions that append to lists and read them.
 //!
-//! The longest list that was read of a key is the order of its versions; every other list must be a beginning of it. From
-//! that, who depends on whom is known (Adya, "Weak Consistency", MIT 1999; Kingsbury and Alvaro, "Elle", VLDB 2020):
+//! The longest list read from a key gives the order of its versions. Every other list must be a prefix of it. This
+//! yields the dependencies (Adya, "Weak Consistency", MIT 1999; Kingsbury and Alvaro, "Elle", VLDB 2020):
 //!
 //! | dependency | from | to |
 //! | --- | --- | --- |
-//! | write-write | who appended an element | who appended the next one |
-//! | write-read | who appended the last element of a list | who read that list |
-//! | read-write | who read a list | who appended the first element that it does not show |
-//! | real time | who ended | who began after that |
+//! | write-write | the writer of an element | the writer of the next element |
+//! | write-read | the writer of a list's last element | the reader of that list |
+//! | read-write | the reader of a list | the writer of the first element that the list lacks |
+//! | real time | a transaction that ended | a transaction that began later |
 //!
-//! Nothing can be wrong without a cycle, and the other way round: without one, take any order that goes along all
-//! dependencies. Then each transaction reads exactly what those before it have appended. So the verdict is exact, not a
-//! rule of thumb. What needs no cycle to be wrong is looked for before, and named more simply (`versions`).
+//! `versions` first finds the anomalies that need no graph. After that, the history is valid if and only if the graph
+//! has no cycle: in any topological order, each transaction reads exactly the appends of its predecessors. The check is
+//! therefore exact, not a heuristic.
 //!
-//! Appends that no list shows come behind all that the longest list shows: those who read the longest list, and who appended
-//! its last element, come before all of them. These are dependencies of many to many, so they go through one node for each
-//! key, which stands *behind the end* of the list.
+//! An *unseen* append is one that no list shows. It follows the readers of the longest list and the writer of its last
+//! element. To avoid a quadratic number of edges, these dependencies pass through one *end node* per key.
 //!
-//! A transaction whose outcome is unknown counts as committed if a list shows something of it, and then all of it counts. It
-//! has no end, so nothing comes after it by real time. A failed transaction must not be seen at all.
+//! A transaction with an unknown outcome counts as fully committed if any list shows one of its appends. It has no end,
+//! so it precedes nothing in real time. A failed transaction must not be visible at all.
 //!
-//! Where txn ids are known they must ascend along every dependency (`txn_ids`).
+//! Known txn ids must ascend along every dependency.
 //!
-//! All of it takes a time that is linear in the history, but for sorting: real time gives an edge only from those that ended
-//! last, at most one for each client that ran at the same time.
+//! Apart from sorting, the check takes linear time. A transaction gets real-time edges only from those that ended last,
+//! at most one per concurrent client.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `facts` | the transactions that count, what they append and what they read of others |
-//! | `versions` | the order of the versions of each key; what is wrong already there |
-//! | `graph` | dependencies as edges |
+//! | `facts` | indexes appends and reads by key |
+//! | `versions` | the version order of each key, and the anomalies that need no graph |
+//! | `graph` | the dependency graph |
 //! | `components` | Tarjan's strongly connected components |
-//! | `cycles` | which kind of cycle there is, and a short one of it |
-//! | `txn_ids` | txn ids against dependencies and real time |
-//! | `anomaly` | what can be wrong, for a person |
+//! | `cycles` | finds and classifies a short cycle |
+//! | `txn_ids` | checks txn ids against dependencies and real time |
+//! | `anomaly` | describes a violation |
 
 mod anomaly;
 mod components;
@@ -53,27 +52,26 @@ mod transactions_test;
 #[cfg(test)]
 mod txn_ids_test;
 
-use super::Verdict;
+use super::Conclusion;
 use crate::history::TransactionHistory;
-use facts::{Facts, NoFacts};
+use facts::{EarlyResult, Facts};
 use graph::Graph;
 use versions::Versions;
 
 pub use anomaly::{Anomaly, CycleEdge, CycleKind, Dependency, TransactionViolation};
 
-/// Whether all transactions can have happened one after the other, each between its beginning and its end, by what was
-/// answered.
+/// Checks whether the transactions can have run one at a time, each between its start and its end.
 ///
-/// All lists are empty at the beginning.
-pub fn transactions(history: &TransactionHistory) -> Verdict<TransactionViolation> {
+/// All lists are initially empty.
+pub fn transactions(history: &TransactionHistory) -> Conclusion<TransactionViolation> {
     match examine(history) {
-        Ok(()) => Verdict::Ok,
-        Err(NoFacts::Wrong(anomaly)) => Verdict::Violation(Box::new(TransactionViolation { anomaly: *anomaly })),
-        Err(NoFacts::Undecided(why)) => Verdict::Undecided(why),
+        Ok(()) => Conclusion::Ok,
+        Err(EarlyResult::Wrong(anomaly)) => Conclusion::Violation(Box::new(TransactionViolation { anomaly: *anomaly })),
+        Err(EarlyResult::Undecided(why)) => Conclusion::Undecided(why),
     }
 }
 
-fn examine(history: &TransactionHistory) -> Result<(), NoFacts> {
+fn examine(history: &TransactionHistory) -> Result<(), EarlyResult> {
     let facts = Facts::of(history)?;
     let versions = Versions::of(&facts)?;
     let graph = Graph::of(&facts, &versions);

@@ -1,9 +1,9 @@
-//! A history as large as a drill's is checked in the time that a test has.
+//! The checker handles a history of a drill's size in seconds.
 
 use std::time::{Duration, Instant};
 
-use super::super::Verdict;
-use super::super::simulation::{Lists, Shape, simulate};
+use super::super::Conclusion;
+use super::super::simulation::{ListModel, Shape, simulate};
 use super::{Anomaly, transactions};
 use crate::history::{History, Operation, Outcome, TransactionCall};
 
@@ -11,7 +11,7 @@ const SHAPE: Shape = Shape { clients: 16, operations: 100_000, unknown: 0.0006, 
 
 #[test]
 fn a_hundred_thousand_transactions_with_unknown_ones_are_checked_in_seconds() {
-    let mut operations = simulate(1, Lists::new(64, 200), SHAPE);
+    let mut operations = simulate(1, ListModel::new(64, 200), SHAPE);
     let check = |operations: &[Operation<TransactionCall>]| {
         let history = History::new(operations.to_vec());
         let began = Instant::now();
@@ -23,7 +23,8 @@ fn a_hundred_thousand_transactions_with_unknown_ones_are_checked_in_seconds() {
     let verdict = check(&operations);
     assert!(verdict.is_ok(), "{verdict}");
 
-    // A list in the last tenth lacks the element that it should end with: somebody else's, or the list would not be one state.
+    // Drop the last element of a late read. Another transaction must have written it, or the anomaly would be
+    // `NotOneState`.
     let stale = |operation: &mut Operation<TransactionCall>| {
         let only_read = operation.call.appends().next().is_none() && operation.call.steps.len() == 1;
         match &mut operation.outcome {
@@ -32,8 +33,8 @@ fn a_hundred_thousand_transactions_with_unknown_ones_are_checked_in_seconds() {
         }
     };
     let changed = operations[95_000..].iter_mut().any(stale);
-    assert!(changed, "there are many that only read");
+    assert!(changed, "there are many read-only transactions");
     let verdict = check(&operations);
-    let Verdict::Violation(violation) = verdict else { panic!("{verdict}") };
+    let Conclusion::Violation(violation) = verdict else { panic!("{verdict}") };
     assert!(matches!(violation.anomaly, Anomaly::Cycle { .. } | Anomaly::TornAppends { .. }), "{violation}");
 }

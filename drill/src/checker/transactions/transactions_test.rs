@@ -1,6 +1,6 @@
-//! Histories made by hand: each anomaly is found and named, and what only looks like one is not.
+//! Hand-written histories: each anomaly is found and classified, and similar valid histories pass.
 
-use super::super::Verdict;
+use super::super::Conclusion;
 use super::{Anomaly, CycleKind, transactions};
 use crate::history::{
     ClientId, Element, Key, Moment, Operation, Outcome, Step, TransactionCall, TransactionHistory, TransactionResult,
@@ -8,29 +8,29 @@ use crate::history::{
 
 pub(super) type Transaction = Operation<TransactionCall>;
 
-/// One step, and what a read returned.
+/// A step, with the result if it is a read.
 #[derive(Clone)]
-pub(super) enum Did {
+pub(super) enum StepResult {
     Append(u64, u64),
     Read(u64, Vec<u64>),
 }
 
-pub(super) fn append(key: u64, element: u64) -> Did {
-    Did::Append(key, element)
+pub(super) fn append(key: u64, element: u64) -> StepResult {
+    StepResult::Append(key, element)
 }
 
-pub(super) fn read(key: u64, list: &[u64]) -> Did {
-    Did::Read(key, list.to_vec())
+pub(super) fn read(key: u64, list: &[u64]) -> StepResult {
+    StepResult::Read(key, list.to_vec())
 }
 
-pub(super) fn committed(when: (u64, u64), did: &[Did]) -> Transaction {
-    let step = |did: &Did| match did {
-        Did::Append(key, element) => Step::Append(Key(*key), Element(*element)),
-        Did::Read(key, _) => Step::Read(Key(*key)),
+pub(super) fn committed(when: (u64, u64), did: &[StepResult]) -> Transaction {
+    let step = |did: &StepResult| match did {
+        StepResult::Append(key, element) => Step::Append(Key(*key), Element(*element)),
+        StepResult::Read(key, _) => Step::Read(Key(*key)),
     };
-    let list = |did: &Did| match did {
-        Did::Append(..) => None,
-        Did::Read(_, list) => Some(list.iter().map(|element| Element(*element)).collect()),
+    let list = |did: &StepResult| match did {
+        StepResult::Append(..) => None,
+        StepResult::Read(_, list) => Some(list.iter().map(|element| Element(*element)).collect()),
     };
     let returned = TransactionResult { txn_id: None, lists: did.iter().filter_map(list).collect() };
     Operation {
@@ -42,11 +42,11 @@ pub(super) fn committed(when: (u64, u64), did: &[Did]) -> Transaction {
     }
 }
 
-fn unknown(when: (u64, u64), did: &[Did]) -> Transaction {
+fn unknown(when: (u64, u64), did: &[StepResult]) -> Transaction {
     Operation { outcome: Outcome::Unknown, ..committed(when, did) }
 }
 
-fn failed(when: (u64, u64), did: &[Did]) -> Transaction {
+fn failed(when: (u64, u64), did: &[StepResult]) -> Transaction {
     Operation { outcome: Outcome::Failed, ..committed(when, did) }
 }
 
@@ -59,7 +59,7 @@ pub(super) fn good(history: &[Transaction]) {
 #[track_caller]
 pub(super) fn bad(history: &[Transaction]) -> Anomaly {
     match transactions(&TransactionHistory::new(history.to_vec())) {
-        Verdict::Violation(violation) => {
+        Conclusion::Violation(violation) => {
             assert!(!violation.to_string().is_empty());
             violation.anomaly
         }
@@ -67,19 +67,19 @@ pub(super) fn bad(history: &[Transaction]) -> Anomaly {
     }
 }
 
-/// The cycle's kind, whether it needs real time, and the transactions in it by their places.
+/// Returns the cycle's class, whether it needs real-time edges, and the indexes of its transactions.
 #[track_caller]
 fn cycle(history: &[Transaction]) -> (CycleKind, bool, Vec<usize>) {
     let anomaly = bad(history);
     let Anomaly::Cycle { kind, real_time, edges } = anomaly else { panic!("another anomaly: {anomaly}") };
-    let place = |from: &Transaction| history.iter().position(|other| other == from).expect("it is of the history");
+    let place = |from: &Transaction| history.iter().position(|other| other == from).expect("it is in the history");
     let mut places: Vec<usize> = edges.iter().map(|edge| place(&edge.from)).collect();
     places.sort_unstable();
     (kind, real_time, places)
 }
 
 #[test]
-fn transactions_one_after_the_other_are_good() {
+fn sequential_transactions_pass() {
     good(&[]);
     good(&[
         committed((1, 2), &[append(1, 1), append(2, 1)]),
@@ -90,7 +90,7 @@ fn transactions_one_after_the_other_are_good() {
 }
 
 #[test]
-fn transactions_at_the_same_time_may_come_in_any_order() {
+fn concurrent_transactions_may_come_in_any_order() {
     good(&[
         committed((1, 10), &[append(1, 1)]),
         committed((2, 9), &[append(1, 2)]),
@@ -100,7 +100,7 @@ fn transactions_at_the_same_time_may_come_in_any_order() {
 }
 
 #[test]
-fn an_append_that_nobody_made_is_found() {
+fn an_element_that_was_never_appended_is_found() {
     let history = [committed((1, 2), &[append(2, 7)]), committed((3, 4), &[read(1, &[7])])];
     assert!(matches!(bad(&history), Anomaly::NeverAppended { key: Key(1), element: Element(7), .. }));
 }
@@ -182,10 +182,10 @@ fn an_unknown_transaction_may_happen_late_or_never() {
 }
 
 #[test]
-fn an_unknown_transaction_of_which_a_part_is_seen_happened_as_a_whole() {
+fn an_unknown_transaction_that_is_partly_seen_counts_as_fully_committed() {
     let history = [unknown((1, 2), &[append(1, 1), append(2, 1)]), committed((3, 4), &[read(1, &[1]), read(2, &[])])];
     assert_eq!(cycle(&history), (CycleKind::OneAntiDependency, false, vec![0, 1]));
-    // Also if the parts are seen by two that come one after the other.
+    // The same holds if two consecutive readers each check one part.
     let history = [
         unknown((1, 2), &[append(1, 1), append(2, 1)]),
         committed((3, 4), &[read(1, &[1])]),
@@ -213,7 +213,7 @@ fn writes_in_different_orders_are_a_cycle_g0() {
         committed((12, 14), &[read(2, &[2, 1])]),
     ];
     assert_eq!(cycle(&history), (CycleKind::Writes, false, vec![0, 1]));
-    // One in the midst of the appends of another.
+    // One transaction's append lies between two appends of another.
     let between = [
         committed((1, 10), &[append(1, 1), append(1, 3)]),
         committed((2, 9), &[append(1, 2)]),
@@ -223,7 +223,7 @@ fn writes_in_different_orders_are_a_cycle_g0() {
 }
 
 #[test]
-fn two_that_see_each_other_are_a_cycle_g1c() {
+fn transactions_that_see_each_other_are_a_cycle_g1c() {
     let history =
         [committed((1, 10), &[append(1, 1), read(2, &[1])]), committed((2, 9), &[append(2, 1), read(1, &[1])])];
     assert_eq!(cycle(&history), (CycleKind::Information, false, vec![0, 1]));
@@ -246,7 +246,7 @@ fn a_lost_update_is_a_cycle_with_one_anti_dependency() {
     let seen = committed((11, 12), &[read(1, &[1, 2])]);
     let history = [&both_read_nothing[..], &[seen]].concat();
     assert_eq!(cycle(&history), (CycleKind::OneAntiDependency, false, vec![0, 1]));
-    // Nobody looked afterwards: still, each of them comes before the other.
+    // Even without a later read, each must precede the other.
     assert_eq!(cycle(&both_read_nothing), (CycleKind::AntiDependencies, false, vec![0, 1]));
     good(&[both_read_nothing[0].clone(), committed((2, 9), &[append(1, 2)])]);
 }
@@ -260,13 +260,13 @@ fn write_skew_is_a_cycle_with_two_anti_dependencies() {
 }
 
 #[test]
-fn what_is_serializable_but_against_real_time_is_found() {
+fn a_serializable_history_that_violates_real_time_is_found() {
     // A stale read.
     let stale =
         [committed((1, 2), &[append(1, 1)]), committed((3, 4), &[read(1, &[1])]), committed((5, 6), &[read(1, &[])])];
     assert_eq!(cycle(&stale), (CycleKind::OneAntiDependency, true, vec![0, 1, 2]));
     good(&[stale[0].clone(), stale[1].clone(), committed((1, 6), &[read(1, &[])])]);
-    // Appends in the other order than they were acknowledged.
+    // The appends appear in the reverse order of their acknowledgements.
     let writes = [
         committed((1, 2), &[append(1, 1)]),
         committed((3, 4), &[append(1, 2)]),
@@ -295,11 +295,11 @@ fn real_time_counts_through_transactions_that_share_no_key() {
 fn an_element_of_two_transactions_is_undecided() {
     let history = [committed((1, 2), &[append(1, 1)]), committed((3, 4), &[append(1, 1)])];
     let verdict = transactions(&TransactionHistory::new(history.to_vec()));
-    assert!(matches!(verdict, Verdict::Undecided(_)), "{verdict}");
+    assert!(matches!(verdict, Conclusion::Undecided(_)), "{verdict}");
 }
 
 #[test]
-fn a_cycle_is_told_in_words() {
+fn a_cycle_is_described() {
     let history = [committed((1, 10), &[read(1, &[]), append(2, 1)]), committed((2, 9), &[read(2, &[]), append(1, 1)])];
     let text = bad(&history).to_string();
     let expected = "each of these transactions must come before the next, and the last before the first (G2, write skew):\n    \

@@ -1,7 +1,7 @@
-//! Txn ids against dependencies and real time.
+//! Checks txn ids against dependencies and real time.
 //!
-//! The id of one that appended is above the ids of all that come before it. The id of one that only read is that of the last
-//! transaction that it saw, so it is not below them. Transactions without an id are passed over.
+//! A writer's id is greater than the ids of all its predecessors. A read-only transaction has the id of the last one it
+//! saw, so its id may equal theirs. Transactions without an id are skipped.
 
 use std::collections::HashMap;
 
@@ -11,10 +11,10 @@ use super::graph::{Edge, Graph, Node, kinds, moments};
 use super::versions::Versions;
 use crate::history::{Outcome, TxnId};
 
-/// Whether the txn ids that are known agree with the order.
+/// Checks that the known txn ids agree with the order.
 ///
 /// # Errors
-/// Two transactions that do not.
+/// The first two transactions ownersse ids do not.
 pub(super) fn check(facts: &Facts<'_>, versions: &Versions, graph: &Graph) -> Result<(), Anomaly> {
     let ids = Ids { facts };
     ids.check_unique()?;
@@ -39,9 +39,9 @@ impl Ids<'_> {
     }
 
     fn check_unique(&self) -> Result<(), Anomaly> {
-        let mut who: HashMap<TxnId, TransactionNumber> = HashMap::new();
+        let mut owners: HashMap<TxnId, TransactionNumber> = HashMap::new();
         for number in (0u32..).take(self.facts.operations.len()).filter(|number| self.appends(*number)) {
-            if let Some(other) = self.of(number).and_then(|id| who.insert(id, number)) {
+            if let Some(other) = self.of(number).and_then(|id| owners.insert(id, number)) {
                 let (one, other) = (self.facts.transaction(other), self.facts.transaction(number));
                 return Err(Anomaly::SameTxnId { one, other });
             }
@@ -50,15 +50,15 @@ impl Ids<'_> {
     }
 
     fn check_dependencies(&self, graph: &Graph) -> Result<(), Anomaly> {
-        // Behind the end of a list, the one with the least id stands for all.
+        // Among a key's unseen writers, it is enough to check the one with the lowest id.
         let mut least: HashMap<Node, TransactionNumber> = HashMap::new();
-        for edge in graph.edges().iter().filter(|edge| edge.kind == kinds::BEHIND && self.of(edge.to).is_some()) {
+        for edge in graph.edges().iter().filter(|edge| edge.kind == kinds::UNSEEN && self.of(edge.to).is_some()) {
             let least = least.entry(edge.from).or_insert(edge.to);
             if self.of(edge.to) < self.of(*least) {
                 *least = edge.to;
             }
         }
-        let of_versions = |edge: &&Edge| edge.kind != kinds::BEHIND && edge.kind != kinds::REAL_TIME;
+        let of_versions = |edge: &&Edge| edge.kind != kinds::UNSEEN && edge.kind != kinds::REAL_TIME;
         for edge in graph.edges().iter().filter(of_versions) {
             let to = if graph.is_transaction(edge.to) { Some(edge.to) } else { least.get(&edge.to).copied() };
             if let Some(to) = to {
@@ -68,10 +68,10 @@ impl Ids<'_> {
         Ok(())
     }
 
-    /// Not by the edges of real time: they lead through transactions that have no id.
+    /// Does not use the real-time edges, because they can lead through transactions without an id.
     fn check_real_time(&self, versions: &Versions) -> Result<(), Anomaly> {
         let mut greatest: Option<TransactionNumber> = None;
-        for (_, number, is_end) in moments(self.facts, &versions.happened) {
+        for (_, number, is_end) in moments(self.facts, &versions.committed) {
             if !is_end {
                 if let Some(before) = greatest {
                     self.check_pair(before, number, Dependency::RealTime)?;

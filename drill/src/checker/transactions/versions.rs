@@ -1,4 +1,4 @@
-//! The order of the versions of each key, and what is wrong already there.
+//! Derives the version order of each key, and finds the anomalies that need no graph.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -10,59 +10,59 @@ use crate::history::{Element, Key, Operation, Outcome, TransactionCall};
 #[derive(Debug)]
 pub(super) struct KeyVersions {
     pub(super) key: Key,
-    /// Who appended each element of the longest list.
+    /// The writer of each element of the longest list.
     pub(super) writers: Vec<TransactionNumber>,
-    /// Who read, and how many elements.
+    /// Each reader, with the length of its list.
     pub(super) reads: Vec<(TransactionNumber, usize)>,
-    /// Those that happened and appended what no list shows, each once.
-    pub(super) behind: BTreeSet<TransactionNumber>,
+    /// The committed transactions whose appends no list shows.
+    pub(super) unseen: BTreeSet<TransactionNumber>,
 }
 
 /// The versions of all keys.
 #[derive(Debug)]
 pub(super) struct Versions {
     pub(super) keys: Vec<KeyVersions>,
-    /// Whether a transaction has happened: it was acknowledged, or a list shows something of it.
-    pub(super) happened: Vec<bool>,
+    /// Whether each transaction committed: it was acknowledged, or a list shows one of its appends.
+    pub(super) committed: Vec<bool>,
 }
 
 impl Versions {
     /// The versions of all keys.
     ///
     /// # Errors
-    /// What needs no cycle to be wrong.
+    /// The first anomaly found.
     pub(super) fn of(facts: &Facts<'_>) -> Result<Versions, Anomaly> {
         let acknowledged = |operation: &Operation<TransactionCall>| matches!(operation.outcome, Outcome::Ok(_));
-        let mut happened: Vec<bool> = facts.operations.iter().map(acknowledged).collect();
+        let mut committed: Vec<bool> = facts.operations.iter().map(acknowledged).collect();
         let mut orders = Vec::with_capacity(facts.keys.len());
         for (key, of_key) in &facts.keys {
             let longest = of_key.reads.iter().max_by_key(|read| read.list.len());
             let writers = match longest {
                 Some(longest) => {
                     let writers = writers(facts, *key, of_key, longest)?;
-                    check_beginnings(facts, *key, of_key, longest)?;
+                    check_prefixes(facts, *key, of_key, longest)?;
                     writers
                 }
                 None => Vec::new(),
             };
             for writer in &writers {
-                happened[*writer as usize] = true;
+                committed[*writer as usize] = true;
             }
             orders.push((writers, longest));
         }
         let mut keys = Vec::with_capacity(facts.keys.len());
         for ((key, of_key), (writers, longest)) in facts.keys.iter().zip(orders) {
             let shown = longest.map_or(&[][..], |read| read.list);
-            check_whole(facts, *key, of_key, shown)?;
-            let behind = behind(facts, *key, of_key, shown, &happened)?;
+            check_atomic(facts, *key, of_key, shown)?;
+            let unseen = unseen(facts, *key, of_key, shown, &committed)?;
             let reads = of_key.reads.iter().map(|read| (read.reader, read.list.len())).collect();
-            keys.push(KeyVersions { key: *key, writers, reads, behind });
+            keys.push(KeyVersions { key: *key, writers, reads, unseen });
         }
-        Ok(Versions { keys, happened })
+        Ok(Versions { keys, committed })
     }
 }
 
-/// Who appended each element of a list: somebody who did not fail, and each element once.
+/// Returns the writer of each element. Checks that the elements are unique and that no writer failed.
 fn writers(
     facts: &Facts<'_>,
     key: Key,
@@ -88,11 +88,11 @@ fn writers(
     Ok(writers)
 }
 
-/// Every list is a beginning of the longest one.
-fn check_beginnings(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, longest: &Read<'_>) -> Result<(), Anomaly> {
+/// Checks that every list is a prefix of the longest.
+fn check_prefixes(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, longest: &Read<'_>) -> Result<(), Anomaly> {
     for read in &of_key.reads {
         if !longest.list.starts_with(read.list) {
-            // What is wrong with this list alone says more.
+            // An anomaly within this one list is more informative, so report it first.
             writers(facts, key, of_key, read)?;
             let (one, other) = (facts.transaction(read.reader), facts.transaction(longest.reader));
             return Err(Anomaly::DifferentOrders { key, one, other });
@@ -101,17 +101,17 @@ fn check_beginnings(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, longest:
     Ok(())
 }
 
-/// Of what a transaction appended to the key, each list shows nothing, or all in its order.
+/// Checks that each list shows either none of a transaction's appends to the key, or all of them in order.
 ///
-/// That nothing of others is between is left to the cycles.
-fn check_whole(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, shown: &[Element]) -> Result<(), Anomaly> {
+/// Interleaved appends of other transactions are found later, as cycles.
+fn check_atomic(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, shown: &[Element]) -> Result<(), Anomaly> {
     let torn = |writer: TransactionNumber, reader: TransactionNumber| Anomaly::TornAppends {
         key,
         writer: facts.transaction(writer),
         reader: facts.transaction(reader),
     };
     let mut next: HashMap<TransactionNumber, usize> = HashMap::new();
-    // For each length of a list, a transaction that has been appended in part there.
+    // For each list length, a transaction whose appends are incomplete at that length.
     let mut in_part: Vec<Option<TransactionNumber>> = vec![None];
     let mut unfinished: BTreeSet<TransactionNumber> = BTreeSet::new();
     for element in shown {
@@ -120,7 +120,7 @@ fn check_whole(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, shown: &[Elem
         let next = next.entry(writer).or_default();
         if appended[*next] != *element {
             unfinished.insert(writer);
-            // Never to be finished: its order is wrong.
+            // The order is wrong, so this transaction stays unfinished.
             *next = 0;
         } else {
             *next += 1;
@@ -140,26 +140,26 @@ fn check_whole(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, shown: &[Elem
     Ok(())
 }
 
-/// Those that happened and appended what no list shows.
+/// Returns the committed transactions whose appends no list shows.
 ///
-/// An acknowledged one is lost if a list was read after it had ended.
-fn behind(
+/// Such an append is lost if it was acknowledged before a read of the list began.
+fn unseen(
     facts: &Facts<'_>,
     key: Key,
     of_key: &KeyFacts<'_>,
     shown: &[Element],
-    happened: &[bool],
+    committed: &[bool],
 ) -> Result<BTreeSet<TransactionNumber>, Anomaly> {
     let shown: HashSet<Element> = shown.iter().copied().collect();
     let last_begun = of_key.reads.iter().max_by_key(|read| facts.operations[read.reader as usize].invoked);
-    let mut behind = BTreeSet::new();
+    let mut unseen = BTreeSet::new();
     for (writer, appended) in &of_key.appended {
-        if happened[*writer as usize] && !shown.contains(&appended[0]) {
-            behind.insert(*writer);
+        if committed[*writer as usize] && !shown.contains(&appended[0]) {
+            unseen.insert(*writer);
         }
     }
-    let Some(last_begun) = last_begun else { return Ok(behind) };
-    for writer in &behind {
+    let Some(last_begun) = last_begun else { return Ok(unseen) };
+    for writer in &unseen {
         let operation = &facts.operations[*writer as usize];
         let acknowledged = matches!(operation.outcome, Outcome::Ok(_));
         let begun = facts.operations[last_begun.reader as usize].invoked;
@@ -169,5 +169,5 @@ fn behind(
             return Err(Anomaly::LostAppend { key, element, writer, reader });
         }
     }
-    Ok(behind)
+    Ok(unseen)
 }

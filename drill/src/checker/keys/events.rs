@@ -1,23 +1,23 @@
-//! Beginnings and ends that are not placed yet, in the order of their moments, as a doubly linked list (Lowe 2017): taking
-//! an operation out, and putting it back where it was, cost the same however long the history is.
+//! The starts and ends of the unplaced operations, in time order, as a doubly linked list (Lowe 2017). Removing and
+//! restoring an operation take constant time.
 //!
-//! Operations are put back in the reverse of the order in which they were taken out; that is what makes the links right.
+//! A removed node keeps its links. They are valid again only if operations are restored in reverse order of removal.
 
 use super::entry::Entry;
 use crate::history::Moment;
 
-/// What happens at a node of the list.
+/// The content of a list node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// This entry begins.
     Begin(u32),
-    /// This entry, a definite one, ends.
+    /// This definite entry ends.
     End(u32),
 }
 
-/// The list. Node 0 is before all others, the last node behind them.
+/// The list. The first and the last node are sentinels.
 #[derive(Debug)]
-pub(super) struct Timeline {
+pub(super) struct EventList {
     events: Vec<Event>,
     next: Vec<u32>,
     previous: Vec<u32>,
@@ -25,8 +25,8 @@ pub(super) struct Timeline {
     nodes: Vec<(u32, Option<u32>)>,
 }
 
-impl Timeline {
-    pub(super) fn new(entries: &[Entry]) -> Timeline {
+impl EventList {
+    pub(super) fn new(entries: &[Entry]) -> EventList {
         let mut moments: Vec<(Moment, Event)> = Vec::with_capacity(2 * entries.len());
         for (number, entry) in (0u32..).zip(entries) {
             moments.push((entry.invoked, Event::Begin(number)));
@@ -41,7 +41,7 @@ impl Timeline {
                 Event::End(entry) => nodes[entry as usize].1 = Some(node),
             }
         }
-        Timeline {
+        EventList {
             events: moments.into_iter().map(|(_, event)| event).collect(),
             next: (0..count).map(|node| (node + 1).min(count - 1)).collect(),
             previous: (0..count).map(|node| node.saturating_sub(1)).collect(),
@@ -59,22 +59,22 @@ impl Timeline {
         self.next[node as usize]
     }
 
-    /// What happens at a node; nothing behind the last one.
+    /// The event at a node, or `None` at the end of the list.
     pub(super) fn event(&self, node: u32) -> Option<Event> {
         self.events.get(node as usize - 1).copied()
     }
 
-    /// Takes an entry out. The links of its beginning stay, so a walk that stands there goes on.
+    /// Removes an entry. Its start node keeps its links, so an iteration can continue from there.
     pub(super) fn take_out(&mut self, entry: u32) {
         let (begin, end) = self.nodes[entry as usize];
-        // The end first: if it is next, the beginning's own link must lead past it.
+        // Unlink the end first. If it directly follows the start, the start's link must skip it.
         if let Some(end) = end {
             self.unlink(end);
         }
         self.unlink(begin);
     }
 
-    /// Puts the entry back that was taken out last.
+    /// Restores the most recently removed entry.
     pub(super) fn put_back(&mut self, entry: u32) {
         let (begin, end) = self.nodes[entry as usize];
         self.link(begin);
