@@ -185,7 +185,8 @@ impl Drop for Process {
 /// The command that runs the node in `dir`.
 pub fn serve_command(dir: &Path, flags: &[&str]) -> Command {
     let mut command = serve::command(calamus(&[]), SERVE, dir);
-    command.args(flags);
+    // Tests that copy or compare a directory read the whole reserve. The tests of `dev` cover its default size.
+    command.args(flags).env("CALAMUS_RESERVE_MIB", "8");
     command
 }
 

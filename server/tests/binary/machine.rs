@@ -155,6 +155,10 @@ fn pid(dir: &Path) -> String {
 fn node_on_a_controlled_disk(dir: &Path, control: &Path) -> Node {
     std::fs::write(control, "").unwrap();
     let mut command = calamus_harness::serve::command(calamus(&[]), &["drill-node"], dir);
-    command.args(NEW).env("CALAMUS_DISK", "losing").env("CALAMUS_DISK_CONTROL", control);
+    command
+        .args(NEW)
+        .env("CALAMUS_RESERVE_MIB", "8")
+        .env("CALAMUS_DISK", "losing")
+        .env("CALAMUS_DISK_CONTROL", control);
     Node::listening(Process::spawn(command, &dir.with_extension("log"))).when_ready()
 }
