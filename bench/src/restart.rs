@@ -117,7 +117,7 @@ async fn checkpointed(calamus: &Calamus, name: &str) -> anyhow::Result<u64> {
 /// How many bytes of frames from this log index on the journal of an ended node holds.
 fn journal_bytes(binary: &Path, dir: &Path, from: u64) -> anyhow::Result<u64> {
     let mut command = std::process::Command::new(binary);
-    command.arg("journal").arg(dir).args(["--json", "--from", &from.to_string()]);
+    command.arg("journal").arg(dir).args(["--frames", "--json", "--from", &from.to_string()]);
     let out = command.output()?;
     // A group that the kill cut off is damage to the offline reader; what stands before it counts.
     let frames = String::from_utf8(out.stdout)?;
