@@ -3,7 +3,7 @@
 //! A place answers after a while, a bucket after tens of milliseconds; and the hash of a whole part is of no use before its
 //! end. So neither waits for the other. What is promised to the one who uses the bytes: they come in order, all bytes of a
 //! part before its end, each part once, and nothing behind an error. Whether a part is what was written is known at its
-//! end, not before ([`super::input`]).
+//! end, not before ([`super::reader`]).
 //!
 //! Memory: [`WAITING`] pieces of [`READ_BYTES`], the one that is being read, and the one that is used.
 

@@ -21,7 +21,7 @@ use super::Backups;
 use super::catalog::Backup;
 use super::error::BackupError;
 use super::growing::Growing;
-use super::increment::WhyFull;
+use super::writer::WhyFull;
 use super::manifest::{Manifest, Position};
 use super::output::{manifest_name, progress_name};
 use super::store::StoreError;

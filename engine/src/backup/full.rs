@@ -17,7 +17,7 @@ use super::Backups;
 use super::chunk::{ChunkKind, PagesRaw, Raw, push_frame};
 use super::error::BackupError;
 use super::id::BackupId;
-use super::increment::ChainEnd;
+use super::writer::ChainEnd;
 use super::interrupted::Interrupted;
 use super::manifest::{BackupKind, FORMAT_VERSION, Manifest, Membership, Position};
 use super::output::{Output, manifest_name, part_name, progress_name};

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use calamus_disk::ids::{ClusterId, DatabaseId, PageNumber, TxnId};
 
 use super::error::RestoreError;
-use super::input::{Input, Piece};
+use super::reader::{Input, Piece};
 use super::manifest::{BackupKind, Manifest};
 use super::restore::plan;
 use super::{Backup, Backups};

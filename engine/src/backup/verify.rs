@@ -13,7 +13,7 @@ use super::Backups;
 use super::catalog::{BackupProblem, Chain};
 use super::error::{ChainError, RestoreError};
 use super::id::BackupId;
-use super::input::{Input, Piece};
+use super::reader::{Input, Piece};
 use super::manifest::{BackupKind, Manifest, Membership, Position};
 use super::output::manifest_name;
 use super::progress::{Meter, OnProgress, Stage};

@@ -10,7 +10,7 @@ use super::RestoreOptions;
 use super::place::Place;
 use crate::backup::catalog::Backup;
 use crate::backup::error::{ChainError, RestoreError};
-use crate::backup::input::{Input, Piece};
+use crate::backup::reader::{Input, Piece};
 use crate::backup::manifest::{BackupKind, Manifest, Membership, Position};
 use crate::backup::output::manifest_name;
 use crate::backup::progress::{Meter, Stage};

@@ -22,7 +22,7 @@ use super::plan;
 use crate::backup::catalog::Catalog;
 use crate::backup::error::{ChainError, RestoreError};
 use crate::backup::id::rfc3339;
-use crate::backup::input::{Input, Piece};
+use crate::backup::reader::{Input, Piece};
 use crate::backup::manifest::Manifest;
 use crate::backup::output::manifest_name;
 use crate::backup::progress::{Meter, Stage};
