@@ -1,43 +1,48 @@
-//! What there is in a place for backups: chains, what was left unfinished, and what cannot be relied on.
+//! Lists and expires the backups in a store.
 //!
-//! A folder (the objects whose names begin with a backup's name) is one of these:
+//! A *folder* is the set of objects whose names start with one backup id. Its objects determine its state:
 //!
-//! | manifest | `expired` | `progress` | parts | it is |
+//! | manifest | `expired` | `progress` | parts | state |
 //! | --- | --- | --- | --- | --- |
-//! | any | yes | any | any | being removed: nobody counts on it any more |
-//! | yes | no | any | those of the manifest | a backup |
-//! | yes, not sealed | no | any | one more, of this backup and the next number | a backup that grows, cut off in a step |
-//! | yes | no | any | others | a problem: a part is missing, of another length, or too many |
+//! | any | yes | any | any | being removed; no longer a backup |
+//! | yes | no | any | as in the manifest | a backup |
+//! | yes, unsealed | no | any | one extra, with the next number | a growing backup, interrupted during a step |
+//! | yes | no | any | different | a problem: a part is missing, unexpected or of the wrong length |
 //! | no | no | yes | any | interrupted |
-//! | no | no | no | any | a problem: its manifest is missing |
+//! | no | no | no | any | a problem: the manifest is missing |
 //!
-//! So `progress` is put before the first part and goes after the manifest, and `expired` is put before the manifest goes and
-//! goes last. An order in which a crash anywhere leaves another line of the table would take a lost manifest for an
-//! unfinished backup, and a restore would end earlier than it was told to, silently.
+//! `progress` is written before the first part and deleted after the manifest is written. `expired` is written before
+//! the manifest is deleted, and is deleted last. Without these markers, a lost manifest would look like an unfinished
+//! backup, and a restore would silently stop too early.
 //!
-//! Backups make a chain where the manifest of one names the other's name and hash, and begins where that ends.
+//! A backup continues a chain if it holds the id and manifest hash of the chain's last backup and starts at its end.
+//!
+//! Only whole chains expire, because each backup depends on the earlier ones. The oldest chain is removed first, and
+//! the newest is always kept. Within a chain the newest backup is removed first, so a crash leaves a shorter chain and
+//! a leftover.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Backups;
+use super::chunk::{PART_HEADER_BYTES, part_header};
 use super::error::ChainError;
 use super::id::BackupId;
 use super::manifest::{BackupKind, Manifest};
-use super::output::{PART_HEADER_BYTES, expired_name, manifest_name, part_header, part_name, progress_name};
 use super::store::{BackupStore, ObjectInfo};
 
-/// No manifest is longer, in bytes: one of a backup of 64 TiB is not.
+/// Enough for the manifest of a 64 TiB backup.
 const MAX_MANIFEST_BYTES: u64 = 256 << 20;
 
-/// A backup whose manifest and whose parts' lengths were looked at.
+/// A backup with a valid manifest, whose parts exist and have the right lengths.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Backup {
-    /// What it is.
+    /// The manifest.
     pub manifest: Manifest,
-    /// The XXH3-128 of the manifest's bytes, by which its child names it.
+    /// The XXH3-128 of the stored manifest. The next increment refers to it.
     pub manifest_hash: u128,
 }
 
@@ -45,7 +50,7 @@ pub struct Backup {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Chain {
-    /// The full one, then the increments in order.
+    /// The full backup, then the increments in order.
     pub backups: Vec<Backup>,
 }
 
@@ -56,7 +61,7 @@ impl Chain {
         &self.backups[0].manifest
     }
 
-    /// The newest of its backups, which is the full one if there are no increments.
+    /// The last increment, or the full backup if there are no increments.
     #[must_use]
     pub fn newest(&self) -> &Backup {
         self.backups.last().expect("a chain has a full backup")
@@ -68,73 +73,100 @@ impl Chain {
         self.backups[1..].iter().map(|backup| backup.manifest.stored_bytes).sum()
     }
 
-    /// The stored bytes of all of it.
+    /// The stored bytes of the whole chain.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.full().stored_bytes + self.increment_bytes()
     }
 
-    /// Whether the increments take more than half of what the full backup takes: then the next one is full.
+    /// Whether the increments exceed half the size of the full backup. If so, the next backup is a full one.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.increment_bytes() > self.full().stored_bytes / 2
     }
 }
 
-/// What a backup left that was not finished, or not wholly removed.
+/// The remains of an interrupted backup or an interrupted removal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Leftover {
     /// The backup.
     pub id: BackupId,
-    /// What it takes, in bytes.
+    /// The size of the remaining objects.
     pub bytes: u64,
-    /// Whether it is being removed; else it was interrupted, and may go on.
+    /// Whether its removal has started. Otherwise the backup was interrupted and may resume.
     pub expired: bool,
 }
 
-/// Something that cannot be relied on.
+/// A damaged, missing or misplaced object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct BackupProblem {
-    /// The backup that it is found in.
+    /// The affected backup.
     pub id: BackupId,
-    /// The object.
+    /// The object's name.
     pub object: String,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub what: String,
 }
 
-/// What there is.
+/// The contents of a store.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Catalog {
-    /// Chains whose manifests agree, oldest full backup first.
+    /// The consistent chains, oldest first.
     pub chains: Vec<Chain>,
-    /// What was not finished, or not wholly removed.
+    /// Interrupted backups and removals.
     pub leftovers: Vec<Leftover>,
-    /// What cannot be relied on. Backups that need it are in no chain.
+    /// The problems found. Backups that depend on these objects are not in `chains`.
     pub problems: Vec<BackupProblem>,
 }
 
 impl Catalog {
-    /// The newest name that was given.
+    /// The manifests of all chains.
+    pub(super) fn manifests(&self) -> impl Iterator<Item = &Manifest> {
+        self.chains.iter().flat_map(|chain| &chain.backups).map(|backup| &backup.manifest)
+    }
+
+    /// The newest id in use, including leftovers and damaged backups.
     pub(super) fn newest_id(&self) -> Option<BackupId> {
-        let backups = self.chains.iter().flat_map(|chain| &chain.backups).map(|backup| backup.manifest.backup_id());
+        let backups = self.manifests().map(Manifest::backup_id);
         let others = self.leftovers.iter().map(|leftover| &leftover.id);
         backups.chain(others.chain(self.problems.iter().map(|problem| &problem.id)).cloned()).max()
     }
 }
 
+/// A retention policy. The newest chain is always kept.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Keep {
+    /// The maximum number of chains; `None` for no limit.
+    pub chains: Option<usize>,
+    /// How far back a restore must be able to reach; `None` for no limit.
+    pub age: Option<Duration>,
+}
+
+/// The result of [`Backups::expire`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct ExpireReport {
+    /// The expired backups, in order of removal.
+    pub removed: Vec<BackupId>,
+    /// Their total size.
+    pub bytes: u64,
+    /// The full backup of each remaining chain.
+    pub kept: Vec<BackupId>,
+}
+
 impl Backups {
-    /// Looks at what there is: the manifests, and which objects stand beside them. Reads no part.
+    /// Lists the backups. Reads the manifests and the object sizes, but does not verify the parts.
     ///
     /// # Errors
-    /// When the place cannot be read. What is wrong with the backups is in the catalog.
+    /// If the store cannot be read. Damaged backups are reported in the catalog instead.
     pub fn list(&self) -> Result<Catalog, ChainError> {
         let mut folders: BTreeMap<BackupId, Vec<ObjectInfo>> = BTreeMap::new();
         for object in self.store.list("")? {
-            // What is of no backup is somebody else's.
+            // Ignore unrelated objects.
             let id = object.name.split_once('/').and_then(|(folder, _)| BackupId::parse(folder));
             if let Some(id) = id {
                 folders.entry(id).or_default().push(object);
@@ -143,18 +175,71 @@ impl Backups {
         let mut catalog = Catalog::default();
         let mut backups = Vec::new();
         for (id, objects) in folders {
-            match look(&*self.store, &id, &objects)? {
+            match classify(&*self.store, &id, &objects)? {
                 Folder::Backup(backup) => backups.push(*backup),
                 Folder::Leftover(leftover) => catalog.leftovers.push(leftover),
                 Folder::Problem(object, what) => catalog.problems.push(BackupProblem { id, object, what }),
-                Folder::Double(of, object) => {
+                Folder::Duplicate(of, object) => {
                     let what = format!("it is the manifest of backup {of}");
                     catalog.problems.push(BackupProblem { id: of, object, what });
                 }
             }
         }
-        chain_up(backups, &mut catalog);
+        link_chains(backups, &mut catalog);
         Ok(catalog)
+    }
+
+    /// Removes the chains that exceed either limit of `keep`. Also finishes interrupted removals, and removes
+    /// interrupted backups that are older than the newest backup. With `dry_run`, only returns the report.
+    ///
+    /// # Errors
+    /// If the store fails. The remaining backups are consistent, and the call can be repeated.
+    pub fn expire(&self, keep: Keep, dry_run: bool) -> Result<ExpireReport, ChainError> {
+        let catalog = self.list()?;
+        let mut report = ExpireReport::default();
+        let newest = catalog.chains.iter().map(|chain| chain.newest().manifest.backup_id()).max();
+        // An interrupted backup resumes only if it is newer than every complete backup.
+        let useless = |leftover: &&Leftover| leftover.expired || Some(&leftover.id) < newest.as_ref();
+        for leftover in catalog.leftovers.iter().filter(useless) {
+            report.removed.push(leftover.id.clone());
+            report.bytes += leftover.bytes;
+        }
+        let now = self.clock.wall_micros();
+        let began = start_times(&catalog.chains, now);
+        for (number, chain) in catalog.chains.iter().enumerate() {
+            if is_kept(&began[number + 1..], keep, now) {
+                report.kept.push(chain.full().backup_id());
+                continue;
+            }
+            report.removed.extend(chain.backups.iter().rev().map(|backup| backup.manifest.backup_id()));
+            report.bytes += chain.stored_bytes();
+        }
+        if !dry_run {
+            for id in &report.removed {
+                self.remove(id)?;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Removes an interrupted backup, so that it cannot resume.
+    ///
+    /// # Errors
+    /// If the store fails, or `id` is not a leftover.
+    pub fn remove_leftover(&self, id: &BackupId) -> Result<(), ChainError> {
+        if !self.list()?.leftovers.iter().any(|leftover| leftover.id == *id) {
+            return Err(ChainError::damaged(id.as_str(), "it is not unfinished; complete backups expire by chain"));
+        }
+        self.remove(id)
+    }
+
+    pub(super) fn remove(&self, id: &BackupId) -> Result<(), ChainError> {
+        let mark = id.expired_name();
+        self.store.put(&mark, b"")?;
+        for object in self.store.list(&format!("{id}/"))?.into_iter().filter(|object| object.name != mark) {
+            self.store.delete(&object.name)?;
+        }
+        Ok(self.store.delete(&mark)?)
     }
 }
 
@@ -162,33 +247,33 @@ enum Folder {
     Backup(Box<Backup>),
     Leftover(Leftover),
     Problem(String, String),
-    /// It says that it is this one: which of the two can be relied on is not known.
-    Double(BackupId, String),
+    /// The manifest belongs to this other backup. It is unknown which of the two copies is valid.
+    Duplicate(BackupId, String),
 }
 
-/// What a folder is, by the table above.
-fn look(store: &dyn BackupStore, id: &BackupId, objects: &[ObjectInfo]) -> Result<Folder, ChainError> {
+/// Determines the state of a folder, by the table above.
+fn classify(store: &dyn BackupStore, id: &BackupId, objects: &[ObjectInfo]) -> Result<Folder, ChainError> {
     let lengths: BTreeMap<&str, u64> = objects.iter().map(|object| (object.name.as_str(), object.bytes)).collect();
     let has = |name: String| lengths.contains_key(name.as_str());
     let bytes = lengths.values().sum();
     let leftover = |expired| Ok(Folder::Leftover(Leftover { id: id.clone(), bytes, expired }));
-    let name = manifest_name(id);
-    if has(expired_name(id)) {
+    let name = id.manifest_name();
+    if has(id.expired_name()) {
         return leftover(true);
     }
     let Some(length) = lengths.get(name.as_str()) else {
-        if has(progress_name(id)) {
+        if has(id.progress_name()) {
             return leftover(false);
         }
         return Ok(Folder::Problem(name, "it is missing, and the backup was not interrupted".into()));
     };
     if *length > MAX_MANIFEST_BYTES {
-        return Ok(Folder::Problem(name, format!("it has {length} bytes: no manifest is so long")));
+        return Ok(Folder::Problem(name, format!("it has {length} bytes, too many for a manifest")));
     }
     let text = store.read(&name, 0, usize::try_from(*length).expect("bounded"))?;
     let manifest = match Manifest::decode(&text) {
         Ok(manifest) if manifest.id == id.as_str() => manifest,
-        Ok(manifest) => return Ok(Folder::Double(manifest.backup_id(), name)),
+        Ok(manifest) => return Ok(Folder::Duplicate(manifest.backup_id(), name)),
         Err(what) => return Ok(Folder::Problem(name, what)),
     };
     if let Some((object, what)) = wrong_parts(store, id, &manifest, &lengths)? {
@@ -197,16 +282,16 @@ fn look(store: &dyn BackupStore, id: &BackupId, objects: &[ObjectInfo]) -> Resul
     Ok(Folder::Backup(Box::new(Backup { manifest, manifest_hash: xxh3_128(&text) })))
 }
 
-/// The first object that is not there as the manifest says.
+/// Returns the first object that disagrees with the manifest, and the reason.
 fn wrong_parts(
     store: &dyn BackupStore,
     id: &BackupId,
     manifest: &Manifest,
     lengths: &BTreeMap<&str, u64>,
 ) -> Result<Option<(String, String)>, ChainError> {
-    let mut known = BTreeSet::from([manifest_name(id), progress_name(id)]);
+    let mut known = BTreeSet::from([id.manifest_name(), id.progress_name()]);
     for (number, part) in (1..).zip(&manifest.parts) {
-        let name = part_name(id, number);
+        let name = id.part_name(number);
         match lengths.get(name.as_str()) {
             None => return Ok(Some((name, "it is missing".into()))),
             Some(length) if *length != part.bytes => {
@@ -218,31 +303,31 @@ fn wrong_parts(
     }
     for name in lengths.keys().filter(|name| !known.contains(**name)) {
         let next = manifest.parts.len() + 1;
-        let cut_off = !manifest.sealed
-            && **name == part_name(id, next)
+        let interrupted = !manifest.sealed
+            && **name == id.part_name(next)
             && store.read(name, 0, PART_HEADER_BYTES)? == part_header(id, next);
-        if !cut_off {
-            return Ok(Some(((*name).to_owned(), "the manifest does not name it: it belongs elsewhere".into())));
+        if !interrupted {
+            return Ok(Some(((*name).to_owned(), "the manifest does not list it".into())));
         }
     }
     Ok(None)
 }
 
-/// Puts backups into chains, oldest first, so that a parent comes before its children.
-fn chain_up(backups: Vec<Backup>, catalog: &mut Catalog) {
-    let whose = |manifest: &Manifest| (manifest.database_id, manifest.cluster_id, manifest.timeline);
-    let first = backups.first().map(|backup| whose(&backup.manifest));
+/// Links backups into chains. `backups` is sorted oldest first, so each parent precedes its children.
+fn link_chains(backups: Vec<Backup>, catalog: &mut Catalog) {
+    let origin = |manifest: &Manifest| (manifest.database_id, manifest.cluster_id, manifest.timeline);
+    let first = backups.first().map(|backup| origin(&backup.manifest));
     let mut problem = |manifest: &Manifest, what: String| {
         let id = manifest.backup_id();
-        let object = manifest_name(&id);
+        let object = id.manifest_name();
         catalog.problems.push(BackupProblem { id, object, what });
     };
     let mut chains: Vec<Chain> = Vec::new();
     for backup in backups {
         let manifest = &backup.manifest;
-        if Some(whose(manifest)) != first {
+        if Some(origin(manifest)) != first {
             let (database, cluster) = (manifest.database_id(), manifest.cluster_id());
-            problem(manifest, format!("it is of database {database} and cluster {cluster}, and others here are not"));
+            problem(manifest, format!("it belongs to database {database} and cluster {cluster}, unlike older backups"));
             continue;
         }
         let Some(parent) = &manifest.parent else {
@@ -252,7 +337,7 @@ fn chain_up(backups: Vec<Backup>, catalog: &mut Catalog) {
         };
         let follows = |chain: &&mut Chain| chain.backups.iter().any(|earlier| earlier.manifest.id == parent.id);
         let Some(chain) = chains.iter_mut().find(follows) else {
-            problem(manifest, format!("its parent, backup {}, is missing or cannot be relied on", parent.id));
+            problem(manifest, format!("its parent, backup {}, is missing or damaged", parent.id));
             continue;
         };
         match why_not_next(chain.newest(), manifest) {
@@ -263,7 +348,7 @@ fn chain_up(backups: Vec<Backup>, catalog: &mut Catalog) {
     catalog.chains = chains;
 }
 
-/// Why a backup is not the next one of a chain that ends so.
+/// Returns the reason why `next` cannot follow `last`, if there is one.
 fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
     let parent = next.parent.as_ref().expect("an increment");
     let before = &last.manifest;
@@ -271,7 +356,34 @@ fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
         return Some(format!("backup {} follows {} already: there are two histories", before.id, parent.id));
     }
     if parent.manifest != last.manifest_hash {
-        return Some(format!("backup {} is not the one that it was made after", before.id));
+        return Some(format!("its parent, backup {}, does not have the expected hash", before.id));
     }
     (next.start != before.end).then(|| format!("it does not begin where backup {} ends", before.id))
+}
+
+/// The latest possible start of each chain, in microseconds since 1970. The times never decrease.
+///
+/// A backup dated in the future, or before an older backup, comes from a wrong clock. It gets the date of the next
+/// plausible backup, or the current time. So a slow clock expires nothing early, and a fast clock keeps nothing too
+/// long.
+fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
+    let (mut began, mut latest) = (Vec::new(), 0);
+    for (number, chain) in chains.iter().enumerate() {
+        for as_of in chain.backups.iter().map(|backup| backup.manifest.as_of_micros) {
+            if (latest..=now_micros).contains(&as_of) {
+                latest = as_of;
+                began.resize(number + 1, as_of);
+            }
+        }
+    }
+    began.resize(chains.len(), now_micros);
+    began
+}
+
+/// Whether to keep a chain, given the start times of the newer chains. A chain is needed for all points before the
+/// start of the next.
+fn is_kept(newer: &[u64], keep: Keep, now_micros: u64) -> bool {
+    let Some(until) = newer.first() else { return true };
+    let by_count = keep.chains.is_none_or(|most| newer.len() < most);
+    by_count && keep.age.is_none_or(|most| Duration::from_micros(now_micros - until) <= most)
 }

@@ -1,10 +1,20 @@
-//! A chunk: about a MiB of pages or of frames, compressed by itself, under a checksum.
+//! The format of parts and chunks. A part is one object that holds whole chunks. A chunk holds about 1 MiB of pages or
+//! frames, and is compressed and checksummed on its own.
 //!
 //! ```text
+//! part
+//! offset  size  field (little endian)
+//!      0     8  magic "CALPART1"
+//!      8    32  backup id
+//!     40     4  part number, from 1
+//!     44     4  zero
+//!     48        chunks
+//!
+//! chunk
 //! offset  size  field (little endian)
 //!      0     4  magic "CCK1"
 //!      4     1  kind: 1 pages, 2 frames
-//!      5     1  coding: 0 as it is, 1 one LZ4 block
+//!      5     1  coding: 0 uncompressed, 1 one LZ4 block
 //!      6     2  zero
 //!      8     4  stored bytes
 //!     12     4  raw bytes
@@ -15,38 +25,49 @@
 //!      0     4  count of runs, at least 1
 //!      4     4  zero
 //!      8     8  each run: first page u32, count u32; ascending
-//!               the pages of all runs, 8192 bytes each, as the data file had them
+//!               the pages of all runs, 8192 bytes each, as read from the data file
 //!
 //! raw bytes of kind frames
 //!               whole frames as in the journal, padding included (see [`crate::journal::frame`])
 //! ```
 //!
-//! A chunk that LZ4 would make longer is stored as it is. A chunk of frames is longer than a MiB only if one frame is.
+//! A chunk that LZ4 cannot shrink is stored uncompressed. Frames are never split, so a large frame gives a large chunk.
+//! The manifest holds the hash of each part. The part header identifies a part that no manifest lists.
 
 use bytes::Bytes;
 use calamus_disk::ids::PageNumber;
+use calamus_disk::le::{u32_at, u64_at};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::id::BackupId;
 use crate::journal::frame::{FRAME_ALIGNMENT_BYTES, Frame, FrameHeader, MAX_PAYLOAD_BYTES, frame_bytes};
 use crate::tree::page::PAGE_BYTES;
 
-/// The size of a chunk's header, in bytes.
+pub(super) const PART_HEADER_BYTES: usize = 48;
 pub(super) const CHUNK_HEADER_BYTES: usize = 24;
-/// The most that a chunk holds, in bytes: the longest frame, or pages up to a bound of the caller, which is less.
+/// The largest uncompressed chunk: enough for the largest frame. The writer's limit for pages is lower.
 pub(super) const MAX_RAW_BYTES: usize = (MAX_PAYLOAD_BYTES + 4096).next_multiple_of(4096);
 
 const MAGIC: [u8; 4] = *b"CCK1";
 const SUM_OFFSET: usize = 16;
 const _: () = assert!(SUM_OFFSET + 8 == CHUNK_HEADER_BYTES && frame_bytes(MAX_PAYLOAD_BYTES) <= MAX_RAW_BYTES);
 
-/// What a chunk holds.
+pub(super) fn part_header(id: &BackupId, number: usize) -> [u8; PART_HEADER_BYTES] {
+    let mut header = [0; PART_HEADER_BYTES];
+    header[..8].copy_from_slice(b"CALPART1");
+    header[8..40].copy_from_slice(id.as_str().as_bytes());
+    header[40..44].copy_from_slice(&u32::try_from(number).expect("part numbers fit 32 bits").to_le_bytes());
+    header
+}
+
+/// The kind of a chunk's contents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ChunkKind {
     Pages = 1,
     Frames = 2,
 }
 
-/// The header of a chunk that was read, checked as far as it can be alone.
+/// A parsed header whose checksum is not yet verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ChunkHeader {
     pub(super) kind: ChunkKind,
@@ -56,23 +77,23 @@ pub(super) struct ChunkHeader {
     sum: u64,
 }
 
-/// The raw bytes of a chunk, behind the room for its header: those that are stored as they are need no other place.
-pub(super) struct Raw(Vec<u8>);
+/// The uncompressed contents of a chunk. Space for the header is reserved in front, so that storing them uncompressed
+/// needs no copy.
+pub(super) struct RawChunk(Vec<u8>);
 
-impl Default for Raw {
+impl Default for RawChunk {
     fn default() -> Self {
         Self::with_capacity(0)
     }
 }
 
-impl Raw {
+impl RawChunk {
     fn with_capacity(bytes: usize) -> Self {
-        let mut room = Vec::with_capacity(CHUNK_HEADER_BYTES + bytes);
-        room.resize(CHUNK_HEADER_BYTES, 0);
-        Self(room)
+        let mut buffer = Vec::with_capacity(CHUNK_HEADER_BYTES + bytes);
+        buffer.resize(CHUNK_HEADER_BYTES, 0);
+        Self(buffer)
     }
 
-    /// How many there are.
     pub(super) fn len(&self) -> usize {
         self.0.len() - CHUNK_HEADER_BYTES
     }
@@ -85,9 +106,10 @@ impl Raw {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Adds zeros, up to a multiple of `bytes`.
-    fn pad_to(&mut self, bytes: usize) {
-        self.0.resize(CHUNK_HEADER_BYTES + self.len().next_multiple_of(bytes), 0);
+    pub(super) fn push_frame(&mut self, frame: &Frame) {
+        self.push(frame.header());
+        self.push(frame.payload().bytes());
+        self.0.resize(CHUNK_HEADER_BYTES + self.len().next_multiple_of(FRAME_ALIGNMENT_BYTES), 0);
     }
 
     fn bytes(&self) -> &[u8] {
@@ -95,11 +117,10 @@ impl Raw {
     }
 }
 
-/// Encodes a chunk.
-pub(super) fn encode(kind: ChunkKind, raw: Raw, compress: bool) -> Vec<u8> {
+pub(super) fn encode(kind: ChunkKind, raw: RawChunk, compress: bool) -> Vec<u8> {
     let raw_bytes = raw.len();
     assert!(raw_bytes <= MAX_RAW_BYTES, "a chunk of {raw_bytes} bytes");
-    let shorter = if compress { shorter(&raw) } else { None };
+    let shorter = if compress { try_compress(&raw) } else { None };
     let compressed = shorter.is_some();
     let mut bytes = shorter.unwrap_or(raw.0);
     let (header, stored) = bytes.split_at_mut(CHUNK_HEADER_BYTES);
@@ -108,22 +129,22 @@ pub(super) fn encode(kind: ChunkKind, raw: Raw, compress: bool) -> Vec<u8> {
     (header[4], header[5]) = (kind as u8, u8::from(compressed));
     header[8..12].copy_from_slice(&length(stored.len()));
     header[12..16].copy_from_slice(&length(raw_bytes));
-    let sum = sum_of(&header[..SUM_OFFSET], stored);
+    let sum = checksum_of(&header[..SUM_OFFSET], stored);
     header[SUM_OFFSET..].copy_from_slice(&sum.to_le_bytes());
     bytes
 }
 
-/// The bytes compressed, behind the room for a header, if that makes them shorter.
-fn shorter(raw: &Raw) -> Option<Vec<u8>> {
+/// Compresses `raw`, leaving space for the header. Returns `None` if that saves nothing.
+fn try_compress(raw: &RawChunk) -> Option<Vec<u8>> {
     let most = lz4_flex::block::get_maximum_output_size(raw.len());
     let mut bytes = vec![0; CHUNK_HEADER_BYTES + most];
     let compressed = lz4_flex::block::compress_into(raw.bytes(), &mut bytes[CHUNK_HEADER_BYTES..]);
-    let length = compressed.expect("it has the room");
+    let length = compressed.expect("the buffer has the maximum output size");
     bytes.truncate(CHUNK_HEADER_BYTES + length);
     (length < raw.len()).then_some(bytes)
 }
 
-fn sum_of(header: &[u8], stored: &[u8]) -> u64 {
+fn checksum_of(header: &[u8], stored: &[u8]) -> u64 {
     let mut sum = Xxh3::new();
     sum.update(header);
     sum.update(stored);
@@ -131,34 +152,32 @@ fn sum_of(header: &[u8], stored: &[u8]) -> u64 {
 }
 
 impl ChunkHeader {
-    /// Reads a header. Whether it is the one that was written, [`Self::open`] tells.
+    /// Parses a header. [`Self::open`] verifies its checksum.
     pub(super) fn parse(bytes: &[u8; CHUNK_HEADER_BYTES]) -> Result<Self, &'static str> {
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes")) as usize;
         if bytes[..4] != MAGIC {
-            return Err("no chunk begins here");
+            return Err("wrong chunk magic");
         }
         let kind = match bytes[4] {
             1 => ChunkKind::Pages,
             2 => ChunkKind::Frames,
-            _ => return Err("a chunk of an unknown kind"),
+            _ => return Err("unknown chunk kind"),
         };
-        let (stored_bytes, raw_bytes) = (u32_at(8), u32_at(12));
+        let (stored_bytes, raw_bytes) = (u32_at(bytes, 8) as usize, u32_at(bytes, 12) as usize);
         let lengths_fit = match bytes[5] {
             0 => stored_bytes == raw_bytes,
             1 => stored_bytes < raw_bytes,
-            _ => return Err("a chunk of an unknown coding"),
+            _ => return Err("unknown chunk coding"),
         };
         if !lengths_fit || raw_bytes > MAX_RAW_BYTES || raw_bytes == 0 || bytes[6..8] != [0; 2] {
-            return Err("a chunk of impossible lengths");
+            return Err("invalid chunk lengths");
         }
-        let sum = u64::from_le_bytes(bytes[SUM_OFFSET..].try_into().expect("8 bytes"));
-        Ok(Self { kind, compressed: bytes[5] == 1, stored_bytes, raw_bytes, sum })
+        Ok(Self { kind, compressed: bytes[5] == 1, stored_bytes, raw_bytes, sum: u64_at(bytes, SUM_OFFSET) })
     }
 
-    /// What the chunk holds, once it is known to be what was written.
+    /// Verifies the checksum and returns the uncompressed contents.
     pub(super) fn open(&self, header: &[u8; CHUNK_HEADER_BYTES], stored: &Bytes) -> Result<Bytes, String> {
         assert_eq!(stored.len(), self.stored_bytes, "the caller reads as much as the header says");
-        if sum_of(&header[..SUM_OFFSET], stored) != self.sum {
+        if checksum_of(&header[..SUM_OFFSET], stored) != self.sum {
             return Err("a chunk does not match its checksum".into());
         }
         if !self.compressed {
@@ -173,18 +192,18 @@ impl ChunkHeader {
     }
 }
 
-/// Runs of pages, as they are collected for a chunk.
+/// Collects runs of pages for one chunk.
 #[derive(Default)]
-pub(super) struct PagesRaw {
+pub(super) struct PageBuffer {
     runs: Vec<(PageNumber, u32)>,
     pages: Vec<Bytes>,
     bytes: usize,
 }
 
-impl PagesRaw {
-    /// Adds pages that stand behind those that are there.
+impl PageBuffer {
+    /// Adds a run. Runs must be added in ascending order.
     pub(super) fn push(&mut self, first: PageNumber, bytes: Bytes) {
-        let count = u32::try_from(bytes.len() / PAGE_BYTES).expect("a piece of a file");
+        let count = u32::try_from(bytes.len() / PAGE_BYTES).expect("page counts fit 32 bits");
         match self.runs.last_mut() {
             Some((start, length)) if start.0 + *length == first.0 => *length += count,
             last => {
@@ -200,33 +219,33 @@ impl PagesRaw {
         self.bytes
     }
 
-    /// The page behind the last one.
+    /// The page after the last run.
     pub(super) fn end(&self) -> Option<PageNumber> {
         self.runs.last().map(|(first, count)| PageNumber(first.0 + count))
     }
 
-    /// The raw bytes, and none are left.
-    pub(super) fn take(&mut self) -> Raw {
+    /// Encodes the runs and empties the buffer.
+    pub(super) fn take(&mut self) -> RawChunk {
         let Self { runs, pages, bytes } = std::mem::take(self);
-        let mut raw = Raw::with_capacity(8 + runs.len() * 8 + bytes);
+        let mut raw = RawChunk::with_capacity(8 + runs.len() * 8 + bytes);
         raw.push(&u32::try_from(runs.len()).expect("bounded").to_le_bytes());
         raw.push(&[0; 4]);
         for (first, count) in runs {
             raw.push(&first.0.to_le_bytes());
             raw.push(&count.to_le_bytes());
         }
-        pages.iter().for_each(|some| raw.push(some));
+        pages.iter().for_each(|run| raw.push(run));
         raw
     }
 }
 
-/// Runs of pages: the first one, and the pages' bytes.
+/// Runs of consecutive pages: the number of the first page, and the bytes of all pages.
 pub(super) type PageRuns = Vec<(PageNumber, Bytes)>;
 
-/// The runs of a chunk of pages.
+/// Decodes a chunk of pages.
 pub(super) fn pages_of(raw: &Bytes) -> Result<PageRuns, &'static str> {
-    const BAD: &str = "a chunk of pages whose runs do not fit";
-    let u32_at = |at: usize| raw.get(at..at + 4).map(|four| u32::from_le_bytes(four.try_into().expect("4 bytes")));
+    const BAD: &str = "invalid page runs in a chunk";
+    let u32_at = |at: usize| (at + 4 <= raw.len()).then(|| u32_at(raw, at));
     let count = u32_at(0).filter(|count| *count > 0 && u32_at(4) == Some(0)).ok_or(BAD)? as usize;
     let mut at = count.checked_mul(8).and_then(|table| table.checked_add(8)).ok_or(BAD)?;
     let (mut runs, mut free_from) = (Vec::new(), 0);
@@ -243,14 +262,7 @@ pub(super) fn pages_of(raw: &Bytes) -> Result<PageRuns, &'static str> {
     if at == raw.len() { Ok(runs) } else { Err(BAD) }
 }
 
-/// Adds a frame to the raw bytes of a chunk of frames.
-pub(super) fn push_frame(raw: &mut Raw, frame: &Frame) {
-    raw.push(frame.header());
-    raw.push(frame.payload().bytes());
-    raw.pad_to(FRAME_ALIGNMENT_BYTES);
-}
-
-/// The frames of a chunk of frames, each with its own checksums compared.
+/// Decodes a chunk of frames and verifies each frame's checksums.
 pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
     let (mut frames, mut at) = (Vec::new(), 0);
     while at < raw.len() {
@@ -258,7 +270,7 @@ pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
         let (start, end) = (at + header.bytes().len(), at + header.frame_bytes());
         let payload = start..start + header.payload_bytes();
         if end > raw.len() || raw[payload.end..end].iter().any(|byte| *byte != 0) {
-            return Err(format!("frame {} does not end where its chunk does", header.log_id));
+            return Err(format!("frame {} overruns its chunk or has invalid padding", header.log_id));
         }
         frames.push(header.with_payload(raw.slice(payload)).map_err(|error| error.to_string())?);
         at = end;
@@ -276,20 +288,20 @@ mod tests {
         let header = bytes.first_chunk().expect("a header");
         let chunk = ChunkHeader::parse(header)?;
         if bytes.len() != CHUNK_HEADER_BYTES + chunk.stored_bytes {
-            return Err("another length".into());
+            return Err("wrong length".into());
         }
         let stored = Bytes::copy_from_slice(&bytes[CHUNK_HEADER_BYTES..]);
         Ok((chunk.kind, chunk.open(header, &stored)?))
     }
 
-    fn raw_of(bytes: &[u8]) -> Raw {
-        let mut raw = Raw::default();
+    fn raw_of(bytes: &[u8]) -> RawChunk {
+        let mut raw = RawChunk::default();
         raw.push(bytes);
         raw
     }
 
     fn some_pages() -> Bytes {
-        let mut pages = PagesRaw::default();
+        let mut pages = PageBuffer::default();
         pages.push(PageNumber(3), Bytes::from_static(&[1; 2 * PAGE_BYTES]));
         pages.push(PageNumber(5), Bytes::from_static(&[2; PAGE_BYTES]));
         pages.push(PageNumber(9), Bytes::from_static(&[3; PAGE_BYTES]));
@@ -298,13 +310,20 @@ mod tests {
     }
 
     #[test]
+    fn golden_part_header() {
+        let id = BackupId::parse("20261126t222254.123456z-1a2b3c4d").unwrap();
+        assert_eq!(&part_header(&id, 0x0102), b"CALPART120261126t222254.123456z-1a2b3c4d\x02\x01\0\0\0\0\0\0");
+        assert_eq!(id.part_name(7), "20261126t222254.123456z-1a2b3c4d/part-000007");
+    }
+
+    #[test]
     fn golden_bytes() {
         let frame = Frame::encode(FrameKind::Blank, LogId::new(1, 2), None, CHAIN_START, Payload::new(Bytes::new()));
-        let mut raw = Raw::default();
-        push_frame(&mut raw, &frame);
+        let mut raw = RawChunk::default();
+        raw.push_frame(&frame);
         let bytes = encode(ChunkKind::Frames, raw_of(raw.bytes()), false);
         assert_eq!(&bytes[..16], b"CCK1\x02\x00\0\0\x48\0\0\0\x48\0\0\0");
-        assert_eq!(&bytes[16..24], &sum_of(&bytes[..16], raw.bytes()).to_le_bytes());
+        assert_eq!(&bytes[16..24], &checksum_of(&bytes[..16], raw.bytes()).to_le_bytes());
         assert_eq!(&bytes[24..], frame.header());
         let packed = encode(ChunkKind::Pages, raw_of(&some_pages()), true);
         assert_eq!(&packed[..8], b"CCK1\x01\x01\0\0");
@@ -314,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_in_comes_out() {
+    fn pages_and_frames_round_trip() {
         for compress in [false, true] {
             let (kind, raw) = read(&encode(ChunkKind::Pages, raw_of(&some_pages()), compress)).expect("sound");
             assert_eq!((kind, &raw), (ChunkKind::Pages, &some_pages()));
@@ -322,16 +341,16 @@ mod tests {
             let found: Vec<_> = runs.iter().map(|(first, bytes)| (first.0, bytes.len() / PAGE_BYTES)).collect();
             assert_eq!(found, [(3, 3), (9, 1)]);
         }
-        let mut raw = Raw::default();
+        let mut raw = RawChunk::default();
         let frames: Vec<Frame> = (0..5_usize)
             .map(|index| {
                 let payload = Payload::new(vec![index as u8; index * 3].into());
                 Frame::encode(FrameKind::Membership, LogId::new(1, index as u64), None, CHAIN_START, payload)
             })
             .collect();
-        frames.iter().for_each(|frame| push_frame(&mut raw, frame));
+        frames.iter().for_each(|frame| raw.push_frame(frame));
         assert_eq!(frames_of(&Bytes::copy_from_slice(raw.bytes())), Ok(frames));
-        // What LZ4 would make longer stays as it is.
+        // Incompressible data is stored uncompressed.
         let mut state = 1_u64;
         let noise: Vec<u8> = std::iter::repeat_with(|| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -346,17 +365,17 @@ mod tests {
     #[test]
     fn every_changed_byte_is_found() {
         let bytes = encode(ChunkKind::Pages, raw_of(&some_pages()), true);
-        for place in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             for bit in [0x01, 0x80] {
                 let mut bad = bytes.clone();
-                bad[place] ^= bit;
-                assert!(read(&bad).is_err(), "byte {place}");
+                bad[offset] ^= bit;
+                assert!(read(&bad).is_err(), "byte {offset}");
             }
         }
     }
 
     #[test]
-    fn runs_that_do_not_fit_are_refused() {
+    fn invalid_page_runs_are_rejected() {
         let good = some_pages();
         for cut in [0, 3, 8, 23, 24, good.len() - 1] {
             assert!(pages_of(&good.slice(..cut)).is_err(), "{cut} bytes");

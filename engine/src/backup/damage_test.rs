@@ -1,4 +1,4 @@
-//! Whatever is changed of a chain, nothing is restored from it, and a check finds it.
+//! Verification detects any change to a chain, and a restore rejects it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,57 +11,57 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::rig_test::{
-    Life, MapStore, TestSurroundings, from_environment, go_on, new_engine, node, restore_options, small,
+    BackupWorkload, MapStore, TestClock, from_environment, ignore_progress, new_engine, node, restore_options, small,
 };
 use super::{Backups, RestoreError, VerifyReport};
 use crate::engine::Engine;
 
 type Objects = BTreeMap<String, Bytes>;
 
-/// A full backup and two increments, the newest of which may still grow.
+/// A full backup and two increments. With `grows`, the last increment is unsealed.
 fn chain(database: u128, seed: u64, grows: bool) -> Objects {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
-    let time = TestSurroundings::default();
-    // Names of backups differ.
+    let time = TestClock::default();
+    // Give each chain different backup ids.
     time.pass(std::time::Duration::from_secs(seed * 3600 + database as u64));
-    let mut life = Life::new(new_engine(&disk, database), seed);
+    let mut workload = BackupWorkload::new(new_engine(&disk, database), seed);
     let store = Arc::new(MapStore::default());
     let backups = Backups::with(store.clone(), Arc::new(time.clone()), small());
-    let mut live = |changes: usize| {
-        life.change(changes, &time);
-        life.engine.clone()
+    let mut write = |changes: usize| {
+        workload.change(changes, &time);
+        workload.engine.clone()
     };
-    backups.full(&live(25), &mut go_on).expect("made");
-    let made = backups.incremental(&live(1), &mut go_on).expect("made");
-    assert_eq!(made.full_because, None);
+    backups.full(&write(25), &mut ignore_progress).unwrap();
+    let backup = backups.incremental(&write(1), &mut ignore_progress).unwrap();
+    assert_eq!(backup.full_because, None);
     if grows {
-        let engine = live(1);
-        let mut follower = backups.follow(&engine, std::time::Duration::ZERO).expect("works").expect("can follow");
-        while follower.step(std::time::Duration::ZERO).expect("works") != super::Followed::Nothing {}
+        let engine = write(1);
+        let mut follower = backups.follow(&engine, std::time::Duration::ZERO).unwrap().expect("can follow");
+        while follower.step(std::time::Duration::ZERO).unwrap() != super::Followed::Nothing {}
     } else {
-        backups.incremental(&live(1), &mut go_on).expect("made");
+        backups.incremental(&write(1), &mut ignore_progress).unwrap();
     }
     store.0.lock().clone()
 }
 
 fn with(objects: Objects) -> Backups {
-    Backups::with(Arc::new(MapStore(Arc::new(Mutex::new(objects)))), Arc::new(TestSurroundings::default()), small())
+    Backups::with(Arc::new(MapStore(Arc::new(Mutex::new(objects)))), Arc::new(TestClock::default()), small())
 }
 
-/// What a check and a restore say. The restore leaves nothing that could be taken for a database.
-fn tried(objects: Objects) -> (VerifyReport, Result<(), RestoreError>) {
+/// Verifies and restores the objects. A failed restore must not leave a database.
+fn verify_and_restore(objects: Objects) -> (VerifyReport, Result<(), RestoreError>) {
     let backups = with(objects);
-    let report = backups.verify(&mut go_on).expect("readable");
+    let report = backups.verify(&mut ignore_progress).expect("readable");
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let place = Path::new("/new");
-    let restored = backups.restore(&disk, place, node(), &restore_options(), &mut go_on);
-    assert_eq!(restored.is_ok(), Engine::exists(&*disk, place).expect("known"), "{restored:?}");
+    let path = Path::new("/new");
+    let restored = backups.restore(&disk, path, node(), &restore_options(), &mut ignore_progress);
+    assert_eq!(restored.is_ok(), Engine::exists(&*disk, path).unwrap(), "{restored:?}");
     (report, restored.map(drop))
 }
 
-fn refused(what: &str, objects: Objects) {
-    let (report, restored) = tried(objects);
-    assert!(!report.is_sound(), "{what}: the check finds nothing");
+fn assert_rejected(what: &str, objects: Objects) {
+    let (report, restored) = verify_and_restore(objects);
+    assert!(!report.is_sound(), "{what}: verification found nothing");
     assert!(matches!(restored, Err(RestoreError::Chain(_))), "{what}: {restored:?}");
 }
 
@@ -71,30 +71,30 @@ fn seed_of(number: u64) -> (u64, StdRng) {
 }
 
 #[test]
-fn every_changed_byte_is_refused() {
+fn every_changed_byte_is_rejected() {
     let chains = [chain(9, 4, false), chain(9, 4, true)];
     for objects in &chains {
-        let (report, restored) = tried(objects.clone());
+        let (report, restored) = verify_and_restore(objects.clone());
         assert!(report.is_sound() && restored.is_ok() && report.backups == 3, "{report:?} {restored:?}");
     }
     let count = from_environment("CALAMUS_DAMAGES", 150);
     for number in 0..count {
         let (seed, mut random) = seed_of(number);
         let mut objects = chains[random.random_range(0..chains.len())].clone();
-        let place = random.random_range(0..objects.len());
-        let (name, bytes) = objects.iter_mut().nth(place).expect("one of them");
+        let index = random.random_range(0..objects.len());
+        let (name, bytes) = objects.iter_mut().nth(index).unwrap();
         let mut changed = bytes.to_vec();
         let at = random.random_range(0..changed.len());
         changed[at] ^= random.random_range(1..=255_u8);
         *bytes = changed.into();
         let what = format!("byte {at} of {name} (CALAMUS_SEED={seed} CALAMUS_DAMAGES=1)");
-        refused(&what, objects);
+        assert_rejected(&what, objects);
     }
-    println!("backup: {count} changed bytes were refused");
+    println!("backup: {count} changed bytes were rejected");
 }
 
 #[test]
-fn every_missing_doubled_swapped_and_foreign_object_is_refused() {
+fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
     let chains = [chain(9, 4, false), chain(9, 4, true)];
     let foreign = [chain(8, 4, false), chain(9, 5, false)];
     let count = from_environment("CALAMUS_DAMAGES", 150);
@@ -116,11 +116,11 @@ fn every_missing_doubled_swapped_and_foreign_object_is_refused() {
                 format!("{one} is missing")
             }
             1 => {
-                // Under a name that no object has.
+                // A copy under an unused name.
                 let parts = names.iter().filter(|name| name.starts_with(&format!("{}/part-", folder(&other)))).count();
                 let double = format!("{}/part-{:06}", folder(&other), parts + random.random_range(1..3));
                 objects.insert(double.clone(), before[&one].clone());
-                format!("{one} is there again as {double}")
+                format!("{one} is copied to {double}")
             }
             2 => {
                 let (a, b) = (objects[&one].clone(), objects[&other].clone());
@@ -134,18 +134,18 @@ fn every_missing_doubled_swapped_and_foreign_object_is_refused() {
                 for (name, bytes) in before.iter().filter(|(name, _)| folder(name) == folder(&one)) {
                     objects.insert(name.replace(&folder(&one), &copy), bytes.clone());
                 }
-                format!("{one} and what is with it is there again as {copy}")
+                format!("the folder of {one} is copied to {copy}")
             }
             4 => {
-                // The same place in another chain.
+                // The corresponding object of another chain.
                 let from = &foreign[random.random_range(0..foreign.len())];
-                let place = random.random_range(0..from.len().min(names.len()));
-                let theirs = from.values().nth(place).expect("there").clone();
-                objects.insert(names[place].clone(), theirs);
-                format!("{} is another chain's", names[place])
+                let index = random.random_range(0..from.len().min(names.len()));
+                let theirs = from.values().nth(index).unwrap().clone();
+                objects.insert(names[index].clone(), theirs);
+                format!("{} is another chain's", names[index])
             }
             _ => {
-                // All of a chain of another database.
+                // A whole chain of another database.
                 objects.extend(foreign[0].clone());
                 "there is a whole other chain".to_owned()
             }
@@ -154,9 +154,9 @@ fn every_missing_doubled_swapped_and_foreign_object_is_refused() {
             continue;
         }
         kinds[kind] += 1;
-        refused(&format!("{what} (CALAMUS_SEED={seed} CALAMUS_DAMAGES=1)"), objects);
+        assert_rejected(&format!("{what} (CALAMUS_SEED={seed} CALAMUS_DAMAGES=1)"), objects);
     }
     println!(
-        "backup: {count} objects missing, doubled, swapped, copied, foreign, beside a foreign chain: {kinds:?} were refused"
+        "backup: {count} objects missing, duplicated, swapped, copied, foreign, next to a foreign chain: {kinds:?} were rejected"
     );
 }

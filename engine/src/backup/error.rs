@@ -1,10 +1,11 @@
-//! What goes wrong with backups, by operation.
+//! The errors of reading, writing and restoring backups.
 
 use std::path::PathBuf;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{ClusterId, DatabaseId};
 
+use super::progress::Stopped;
 use super::store::StoreError;
 use crate::engine::{OpenError, PinError, TailError};
 use crate::replica::seed::SeedError;
@@ -15,18 +16,18 @@ use crate::txn::BatchError;
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChainError {
-    /// The place where they are.
+    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// An object is not what was written, or not where it was put.
+    /// An object is corrupt, missing or misplaced.
     #[error(
-        "the backup object {object:?} cannot be relied on: {what}. Nothing was restored from it; use an earlier backup, \
-         or one from another place"
+        "the backup object {object:?} is damaged: {what}. Nothing was restored from it; use an earlier backup, \
+         or one from another location"
     )]
     Damaged {
-        /// Its name.
+        /// The object's name.
         object: String,
-        /// What was found, and what should be there.
+        /// A description of the damage.
         what: String,
     },
 }
@@ -37,53 +38,59 @@ impl ChainError {
     }
 }
 
-/// Why a backup was not made. What was there before is untouched.
+/// Why a backup failed. Existing backups are untouched.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The node's disk.
+    /// The node's disk failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The backups that are there already, or the place for them.
+    /// The store failed, or an existing backup is damaged.
     #[error(transparent)]
     Chain(#[from] ChainError),
     /// The pages could not be streamed.
-    #[error("the pages could not be read to their end: {0}")]
+    #[error("cannot read all pages: {0}")]
     Seed(#[from] SeedError),
-    /// The journal was not kept long enough.
-    #[error("the frames could not be read to their end: {0}")]
+    /// The journal was purged before the backup had read it.
+    #[error("cannot read all frames: {0}")]
     Pin(#[from] PinError),
     /// The journal could not be followed.
     #[error("the journal could not be followed: {0}")]
     Tail(#[from] TailError),
-    /// The backups there are of another database.
+    /// The store holds backups of another database.
     #[error(
-        "the backups there are of database {found}, and this one is {expected}: give each database a folder, or a prefix, \
-         of its own"
+        "the existing backups belong to database {found}, but this is database {expected}: give each database a \
+         folder or prefix of its own"
     )]
     OtherDatabase {
-        /// This node's.
+        /// This node's database.
         expected: DatabaseId,
-        /// That of the backups.
+        /// The database of the existing backups.
         found: DatabaseId,
     },
-    /// The backups there are of another cluster of this database: one of the two was restored.
+    /// The store holds backups of another cluster of this database: one of the two clusters was restored.
     #[error(
-        "the backups there are of cluster {found}, and this one is {expected}, restored from such a backup or the other way \
-         round: give it a folder, or a prefix, of its own, so that the two never mix"
+        "the existing backups belong to cluster {found}, but this is cluster {expected}; one of them was restored \
+         from a backup: give each cluster a folder or prefix of its own, so that their histories never mix"
     )]
     OtherCluster {
-        /// This node's.
+        /// This node's cluster.
         expected: ClusterId,
-        /// That of the backups.
+        /// The cluster of the existing backups.
         found: ClusterId,
     },
-    /// Whoever is told of the progress wanted it to end.
-    #[error("the backup was stopped; it goes on where it was when it is asked for again")]
+    /// The progress callback cancelled the backup.
+    #[error("the backup was stopped; run it again to resume")]
     Stopped,
-    /// Somebody else has gone on with the backup that was being written.
-    #[error("backup {0} was changed by somebody else meanwhile: only one node at a time may write to a place")]
+    /// Another writer has changed or continued this backup.
+    #[error("backup {0} was changed by another writer: only one node at a time may write to a backup location")]
     Taken(String),
+}
+
+impl From<Stopped> for BackupError {
+    fn from(_: Stopped) -> Self {
+        Self::Stopped
+    }
 }
 
 impl From<StoreError> for BackupError {
@@ -92,61 +99,67 @@ impl From<StoreError> for BackupError {
     }
 }
 
-/// Why nothing was restored. The directory is as it was, but for what is removed by the next attempt.
+/// Why a restore failed. The directory is unchanged, apart from leftovers that the next attempt removes.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The backups.
+    /// The backups cannot be read.
     #[error(transparent)]
     Chain(#[from] ChainError),
-    /// There is none.
+    /// The store holds no complete backup.
     #[error("there is no complete backup there")]
     NoBackup,
-    /// What was asked for is in no backup.
+    /// No backup covers the requested point.
     #[error("{0}")]
     Point(String),
-    /// They are of another cluster than the node that is to be seeded from them.
+    /// The backups belong to a different cluster than the node being seeded.
     #[error(
-        "the newest backup there is of cluster {cluster}, database {database}, and this node is of cluster {wanted}: name the \
-         place where its own cluster puts its backups"
+        "the newest backup belongs to cluster {cluster}, database {database}, but this node belongs to cluster \
+         {wanted}: use the backups of its own cluster"
     )]
     Foreign {
         /// The database of the backups.
         database: DatabaseId,
-        /// Their cluster.
+        /// The cluster of the backups.
         cluster: ClusterId,
         /// The node's cluster.
         wanted: ClusterId,
     },
-    /// The new directory's disk.
+    /// The disk of the destination failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// Something stands in the directory.
-    #[error("{} is not empty: it has {found:?}. Name an empty directory, or ask to replace what is there", directory.display())]
+    /// The destination is not empty.
+    #[error("{} is not empty: it contains {found:?}. Choose an empty directory, or replace its contents", directory.display())]
     NotEmpty {
         /// The directory.
         directory: PathBuf,
-        /// Some name in it.
+        /// One of its entries.
         found: String,
     },
-    /// A node has it open.
+    /// Another process has the directory open.
     #[error("{} is in use by another process; stop that first", .0.display())]
     Locked(PathBuf),
-    /// The frames do not lead to what the backups say.
-    #[error("the restored state is not the one that was backed up: {0}. The directory is as it was before")]
+    /// The restored state does not match the manifest.
+    #[error("the restored state is not the one that was backed up: {0}. The directory is unchanged")]
     Differs(String),
-    /// The restored state did not open.
+    /// The restored state failed to open.
     #[error("the restored state cannot be opened: {0}")]
     Open(Box<OpenError>),
-    /// The first record of the new timeline could not be made.
-    #[error("the new timeline could not be begun: {0}")]
+    /// The first record of the new timeline could not be created.
+    #[error("cannot start the new timeline: {0}")]
     Batch(#[from] BatchError),
-    /// It could not be applied.
-    #[error("the new timeline could not be begun: {0}")]
+    /// The first record of the new timeline could not be applied.
+    #[error("cannot start the new timeline: {0}")]
     Apply(#[from] ApplyError),
-    /// Whoever is told of the progress wanted it to end.
-    #[error("the restore was stopped; the directory is as it was before")]
+    /// The progress callback cancelled the restore.
+    #[error("the restore was stopped; the directory is unchanged")]
     Stopped,
+}
+
+impl From<Stopped> for RestoreError {
+    fn from(_: Stopped) -> Self {
+        Self::Stopped
+    }
 }
 
 impl From<StoreError> for RestoreError {

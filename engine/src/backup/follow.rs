@@ -1,16 +1,15 @@
-//! A backup that grows: frames are archived as they are committed.
+//! Continuous backup: an increment that grows as frames are committed.
 //!
-//! Its caller drives it, step by step; each step that saves
-//! 1. puts a part with the frames since the last one,
-//! 2. puts the manifest anew, with that part.
+//! The caller drives it with [`Follower::step`]. To save, a step
+//! 1. writes a part with the new frames, and
+//! 2. replaces the manifest with one that lists this part.
 //!
-//! A crash before 2 leaves a part that the manifest does not name: of this backup, with the next number. That is the one thing
-//! that may stand in the folder of a backup that is not sealed, and it counts for nothing. So what a disaster takes is what
-//! was committed since the last manifest.
+//! A crash between the two leaves an unlisted part with the next number. The catalog ignores exactly this part in an
+//! unsealed backup. So a disaster loses only the commits since the last manifest.
 //!
-//! A manifest that changes cannot be named by its hash. So a backup that grows is sealed, once, before another follows it:
-//! by the follower when it ends or begins another, or by whoever makes the next backup. A follower that finds its manifest
-//! changed has lost the place to somebody else, and stops.
+//! An increment refers to its parent's manifest by hash, so a growing backup is sealed before another one follows it.
+//! The follower seals it when it ends or starts a new increment; otherwise the next backup does. If the follower finds
+//! its manifest changed, another writer has taken over, and the follower stops.
 
 use std::time::Duration;
 
@@ -20,14 +19,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::Backups;
 use super::catalog::Backup;
 use super::error::BackupError;
-use super::growing::Growing;
-use super::writer::WhyFull;
 use super::manifest::{Manifest, Position};
-use super::output::{manifest_name, progress_name};
 use super::store::StoreError;
+use super::writer::{BackupWriter, WhyFull};
 use crate::engine::{Engine, JournalTail, Pin, TailNext};
 
-/// A backup that grows has no more parts than this, then another one begins: its manifest is put anew with each of them.
+/// A new increment starts after this many parts, because each part rewrites the whole manifest.
 const MAX_PARTS: usize = 2048;
 
 /// Archives frames as they are committed. See [`Backups::follow`].
@@ -37,47 +34,49 @@ pub struct Follower<'f> {
     tail: JournalTail,
     pin: Pin,
     every: Duration,
-    /// What the backup that grows follows; sealed.
+    /// The sealed parent of the growing increment.
     parent: Backup,
-    growing: Option<Growing<'f>>,
-    /// The manifest of the one that grows, as it was put last.
-    put: Option<Vec<u8>>,
-    /// When what waits in memory must be in a part.
+    growing: Option<BackupWriter<'f>>,
+    /// The last manifest written for the growing increment.
+    last_manifest: Option<Vec<u8>>,
+    /// The deadline for saving the buffered frames.
     due: Option<Duration>,
-    /// When nothing that was committed was missing here, by the wall clock.
+    /// The last wall time at which the follower had read all committed frames.
     as_of_micros: u64,
     full_bytes: u64,
-    /// What the increments of the chain take that are complete.
+    /// The stored size of the chain's sealed increments.
     increment_bytes: u64,
 }
 
-/// What a step of a follower did. Exhaustive: its caller does something else after each.
+/// The result of [`Follower::step`]. Exhaustive, because the caller must handle each case.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Followed {
     /// Frames up to this point are archived.
     Saved(Position),
     /// Nothing had to be saved.
     Nothing,
-    /// The increments of the chain take more than half of what its full backup takes: the next backup is to be full. What
-    /// grew is sealed. Make a full backup, and follow again.
+    /// The increments exceed half the size of the full backup. The current increment is sealed. Take a full backup,
+    /// then follow again.
     FullDue(WhyFull),
-    /// The engine was closed. What was committed is archived, and the backup sealed.
+    /// The engine was closed. All committed frames are archived, and the increment is sealed.
     Closed,
 }
 
 impl Backups {
-    /// Begins to follow the journal behind the newest backup: what is committed is archived at most `every` later, as long
-    /// as [`Follower::step`] is called. Where no increment can follow, it says why: make a full backup, and follow that.
+    /// Starts a continuous backup after the newest backup. Each commit is archived within `every`, provided that the
+    /// caller keeps calling [`Follower::step`].
+    ///
+    /// Returns [`WhyFull`] if a full backup is needed first.
     ///
     /// # Errors
-    /// As [`Self::incremental`].
+    /// See [`Self::incremental`].
     pub fn follow(&self, engine: &Engine, every: Duration) -> Result<Result<Follower<'_>, WhyFull>, BackupError> {
         let catalog = self.list_for(engine)?;
-        let (parent, pin) = match self.next_increment(engine, &catalog)? {
+        let (parent, pin) = match self.next_parent(engine, &catalog)? {
             Ok((newest, pin)) => (self.seal(newest)?, pin),
             Err(why) => return Ok(Err(why)),
         };
-        let chain = catalog.chains.last().expect("it has a newest backup");
+        let chain = catalog.chains.last().expect("the parent is in a chain");
         Ok(Ok(Follower {
             backups: self,
             engine: engine.clone(),
@@ -85,9 +84,9 @@ impl Backups {
             pin,
             every,
             growing: None,
-            put: None,
+            last_manifest: None,
             due: None,
-            as_of_micros: parent.manifest.as_of_micros.min(self.surroundings.wall_micros()),
+            as_of_micros: parent.manifest.as_of_micros.min(self.clock.wall_micros()),
             full_bytes: chain.full().stored_bytes,
             increment_bytes: chain.increment_bytes(),
             parent,
@@ -96,119 +95,103 @@ impl Backups {
 }
 
 impl<'f> Follower<'f> {
-    /// Waits for a frame, for `patience` at most, and saves what is due. Call it again and again.
+    /// Waits up to `timeout` for a frame, and saves the buffered frames when they are due. Call it in a loop.
     ///
     /// # Errors
-    /// [`BackupError::Taken`] when somebody else writes to the place; those of the node and of the place. A follower that has
-    /// failed is of no more use: what it has not saved is taken up by the next backup.
-    pub fn step(&mut self, patience: Duration) -> Result<Followed, BackupError> {
-        if self.increment_bytes + self.growing_bytes() > self.full_bytes / 2 {
+    /// [`BackupError::Taken`] if another writer uses the store. Also fails if the node or the store does. After an
+    /// error the follower is unusable, and the next backup picks up the unsaved frames.
+    pub fn step(&mut self, timeout: Duration) -> Result<Followed, BackupError> {
+        if self.increment_bytes + self.growing.as_ref().map_or(0, BackupWriter::stored_bytes) > self.full_bytes / 2 {
             self.end()?;
             let (increment_bytes, full_bytes) = (self.increment_bytes, self.full_bytes);
             return Ok(Followed::FullDue(WhyFull::ChainIsLong { increment_bytes, full_bytes }));
         }
-        let time = &self.backups.surroundings;
-        let (asked_at, asked_micros) = (time.elapsed(), time.wall_micros());
-        let patience = self.due.map_or(patience, |due| patience.min(due.saturating_sub(asked_at)));
-        let next = self.tail.next_within(patience)?;
-        match next {
+        let clock = &self.backups.clock;
+        let (asked_at, asked_micros) = (clock.elapsed(), clock.wall_micros());
+        let timeout = self.due.map_or(timeout, |due| timeout.min(due.saturating_sub(asked_at)));
+        let mut part_complete = false;
+        match self.tail.next_within(timeout)? {
             TailNext::Frame(frame) => {
                 if self.growing.is_none() {
                     self.growing = Some(self.begin()?);
                 }
-                let complete = self.growing.as_mut().expect("begun at the latest now").push(&frame)?;
-                let due = *self.due.get_or_insert(asked_at + self.every);
-                if complete || self.elapsed() >= due { self.save() } else { Ok(Followed::Nothing) }
+                part_complete = self.growing.as_mut().expect("started above").push_frame(&frame)?;
+                self.due.get_or_insert(asked_at + self.every);
             }
-            TailNext::TimedOut => {
-                // There was nothing behind what was read.
-                self.as_of_micros = asked_micros;
-                if self.due.is_some_and(|due| self.elapsed() >= due) { self.save() } else { Ok(Followed::Nothing) }
-            }
-            TailNext::Closed => {
-                self.end()?;
-                Ok(Followed::Closed)
-            }
+            TailNext::TimedOut => self.as_of_micros = asked_micros,
+            TailNext::Closed => return self.end().map(|()| Followed::Closed),
         }
+        if !part_complete && self.due.is_none_or(|due| clock.elapsed() < due) {
+            return Ok(Followed::Nothing);
+        }
+        let manifest = self.save()?;
+        if manifest.parts.len() >= MAX_PARTS {
+            self.end()?;
+        }
+        Ok(Followed::Saved(manifest.end))
     }
 
-    /// Saves what waits, and seals the backup: another may follow it. A later step begins the next one.
+    /// Saves the buffered frames and seals the increment. A later step starts a new increment.
     ///
     /// # Errors
-    /// As [`Self::step`].
+    /// See [`Self::step`].
     pub fn end(&mut self) -> Result<(), BackupError> {
         if self.due.is_some() {
-            self.put_manifest()?;
+            self.save()?;
         }
-        self.check_put()?;
-        let (Some(growing), Some(put)) = (self.growing.take(), self.put.take()) else { return Ok(()) };
-        let manifest = growing.manifest(self.as_of_micros, false);
+        self.check_unchanged()?;
+        let (Some(growing), Some(written)) = (self.growing.take(), self.last_manifest.take()) else { return Ok(()) };
+        let manifest = Manifest { sealed: false, ..growing.manifest(self.as_of_micros) };
         self.increment_bytes += manifest.stored_bytes;
-        self.parent = self.backups.seal(&Backup { manifest, manifest_hash: xxh3_128(&put) })?;
+        self.parent = self.backups.seal(&Backup { manifest, manifest_hash: xxh3_128(&written) })?;
         Ok(())
     }
 
-    /// The first frame that was not read yet.
+    /// The index of the next frame to read.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.tail.position()
     }
 
-    /// Whether nothing waits to be saved.
+    /// Whether all frames read so far are saved.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.due.is_none()
     }
 
-    fn elapsed(&self) -> Duration {
-        self.backups.surroundings.elapsed()
-    }
-
-    fn growing_bytes(&self) -> u64 {
-        self.growing.as_ref().map_or(0, |growing| growing.output.stored_bytes())
-    }
-
-    /// Begins the next increment, if its parent is still the newest backup.
-    fn begin(&self) -> Result<Growing<'f>, BackupError> {
+    /// Starts the next increment, if its parent is still the newest backup.
+    fn begin(&self) -> Result<BackupWriter<'f>, BackupError> {
         let catalog = self.backups.list_for(&self.engine)?;
         if catalog.chains.last().map(|chain| chain.newest()) != Some(&self.parent) {
             return Err(BackupError::Taken(self.parent.manifest.id.clone()));
         }
-        Growing::begin(self.backups, &self.parent, self.backups.new_id(&catalog))
+        BackupWriter::after(self.backups, &self.engine, &self.parent, &self.backups.new_id(&catalog))
     }
 
-    fn save(&mut self) -> Result<Followed, BackupError> {
-        let end = self.put_manifest()?.end;
-        if self.growing.as_ref().is_some_and(|growing| growing.output.parts.len() >= MAX_PARTS) {
-            self.end()?;
-        }
-        Ok(Followed::Saved(end))
-    }
-
-    /// The two steps.
-    fn put_manifest(&mut self) -> Result<Manifest, BackupError> {
-        self.check_put()?;
-        let growing = self.growing.as_mut().expect("frames wait");
-        growing.end_part()?;
-        let manifest = growing.manifest(self.as_of_micros, false);
+    /// Writes the part, then the manifest.
+    fn save(&mut self) -> Result<Manifest, BackupError> {
+        self.check_unchanged()?;
+        let growing = self.growing.as_mut().expect("frames are buffered");
+        growing.flush()?;
+        let manifest = Manifest { sealed: false, ..growing.manifest(self.as_of_micros) };
         let bytes = manifest.encode();
         let store = &*self.backups.store;
-        store.put(&manifest_name(&growing.id), &bytes)?;
-        if self.put.replace(bytes).is_none() {
-            store.delete(&progress_name(&growing.id))?;
+        store.put(&growing.id.manifest_name(), &bytes)?;
+        if self.last_manifest.replace(bytes).is_none() {
+            store.delete(&growing.id.progress_name())?;
         }
         self.due = None;
         self.pin.advance(growing.saved)?;
         Ok(manifest)
     }
 
-    /// Whether the manifest is still the one that was put last.
-    fn check_put(&self) -> Result<(), BackupError> {
-        let (Some(growing), Some(put)) = (&self.growing, &self.put) else { return Ok(()) };
-        let found = match self.backups.store.read(&manifest_name(&growing.id), 0, put.len() + 1) {
+    /// Fails if another writer has changed the manifest.
+    fn check_unchanged(&self) -> Result<(), BackupError> {
+        let (Some(growing), Some(written)) = (&self.growing, &self.last_manifest) else { return Ok(()) };
+        let found = match self.backups.store.read(&growing.id.manifest_name(), 0, written.len() + 1) {
             Err(StoreError::NotFound { .. }) => Vec::new(),
             read => read?,
         };
-        if found == *put { Ok(()) } else { Err(BackupError::Taken(growing.id.as_str().to_owned())) }
+        if found == *written { Ok(()) } else { Err(BackupError::Taken(growing.id.as_str().to_owned())) }
     }
 }

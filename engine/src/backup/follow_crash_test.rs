@@ -1,13 +1,11 @@
-//! The power goes before every operation of a node whose journal is followed, and of its follower: both are on one disk, so that
-//! what the node forgot and what the backup has are of one moment. Of each disk that is left:
+//! Cuts the power before the disk operations of a node and its continuous backup. Both share one disk, so they crash at
+//! the same instant. For each crash image:
 //!
-//! - the place verifies, and its end is a state that the node was in, not older than what was said to be archived and not newer
-//!   than what was applied: frames that nobody was told of are in no backup;
-//! - the node comes back with all that was applied, and so with all that is archived. A backup that is ahead of its node
-//!   could not be gone on with (`NotInJournal`), and a journal that was let go before its frames were archived for good leaves a
-//!   gap (`JournalPurged`): both would show here, since the node keeps nothing but what is pinned;
-//! - following goes on behind that end, without another full backup unless the chain is long, and at its end the restore is the new
-//!   state.
+//! - The backups verify, and restore to a state that the node had. That state is not older than the last reported save
+//!   and not newer than the last applied frame.
+//! - The node recovers all applied frames, and therefore all archived frames. It retains only pinned frames, so the
+//!   test would detect both a backup ahead of its node (`NotInJournal`) and a pin released too early (`JournalPurged`).
+//! - The continuous backup resumes without a full backup, unless the chain is long, and then restores to the new state.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::IoSlice;
@@ -22,7 +20,8 @@ use parking_lot::Mutex;
 
 use super::crash_test::choices;
 use super::rig_test::{
-    Life, Moment, TestSurroundings, backups, engine_options, from_environment, go_on, node, restore_options, trees_of,
+    BackupWorkload, Moment, TestClock, engine_options, from_environment, ignore_progress, node, open_backups,
+    restore_options, trees_of,
 };
 use super::{Backups, Followed, Position};
 use crate::engine::rig_test::{catch_up, check, identity};
@@ -30,24 +29,32 @@ use crate::engine::{Engine, EngineOptions};
 use crate::journal::JournalOptions;
 
 const EVERY: Duration = Duration::from_secs(8);
-const AT_ONCE: Duration = Duration::ZERO;
-/// Steps of the life that is followed: several increments, of several parts each.
+const NO_WAIT: Duration = Duration::ZERO;
+/// Enough workload steps for several increments of several parts each.
 const STEPS: usize = 100;
 
-/// Short segments: what is not pinned is gone with the next checkpoint.
+/// Uses small segments, so that each checkpoint purges the unpinned frames.
 fn options() -> EngineOptions {
     let journal = JournalOptions { segment_bytes: 128 << 10, ..engine_options().journal };
     EngineOptions { journal, ..engine_options() }
 }
 
-/// What was said to be archived, what the node had applied, and the states that it was in.
+/// The expectations for a crash at this instant.
 #[derive(Clone, Default)]
 struct Promise {
-    /// The last frame that is archived.
+    /// The last frame reported as archived.
     archived: Option<u64>,
-    /// The last frame that was applied when the follower was called last.
+    /// The last frame applied before the follower's latest step.
     applied: Option<u64>,
-    moments: Vec<Moment>,
+    moments: Vec<Arc<Moment>>,
+}
+
+impl Promise {
+    /// Catches up with the workload. Each state is copied only once.
+    fn update(&mut self, workload: &BackupWorkload) {
+        self.applied = workload.engine.applied().log_id.map(|log_id| log_id.index.0);
+        self.moments.extend(workload.moments[self.moments.len()..].iter().cloned().map(Arc::new));
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -57,67 +64,67 @@ struct Count {
     distinct: u64,
 }
 
-/// What is looked at, and what was.
+/// Selects the crash points and counts the results.
 #[derive(Default)]
-struct Looks {
-    /// Of so many boundaries one is looked at; none with 0.
+struct CrashPoints {
+    /// One in this many boundaries between operations is checked; 0 checks none.
     one_in: u64,
-    /// What was before is not looked at.
+    /// Whether the continuous backup has started. Earlier operations are ignored.
     follows: bool,
     boundaries: u64,
     promise: Promise,
-    /// What the last operation was: the disks that it may leave count for it.
+    /// The previous operation. The next crash images are counted under its name.
     step: String,
     steps: BTreeMap<String, Count>,
     tried: HashSet<(u128, Option<u64>)>,
     images: HashSet<u128>,
 }
 
-/// A disk that is looked at before every operation that changes it.
-struct Watched {
+/// Checks crash images before operations that change the disk.
+struct CrashChecker {
     sim: SimDisk,
-    looks: Mutex<Looks>,
-    time: TestSurroundings,
+    points: Mutex<CrashPoints>,
+    time: TestClock,
 }
 
-impl Watched {
+impl CrashChecker {
     fn before(&self, operation: &str, path: &Path) {
         let (step, number, promise) = {
-            let mut looks = self.looks.lock();
-            if !looks.follows {
+            let mut points = self.points.lock();
+            if !points.follows {
                 return;
             }
-            looks.boundaries += 1;
-            let next = format!("{} {operation}", what_is(path));
-            let step = std::mem::replace(&mut looks.step, next);
-            looks.steps.entry(step.clone()).or_default().boundaries += 1;
-            if looks.one_in == 0 || !looks.boundaries.is_multiple_of(looks.one_in) {
+            points.boundaries += 1;
+            let next = format!("{} {operation}", role_of(path));
+            let step = std::mem::replace(&mut points.step, next);
+            points.steps.entry(step.clone()).or_default().boundaries += 1;
+            if points.one_in == 0 || !points.boundaries.is_multiple_of(points.one_in) {
                 return;
             }
-            (step, looks.boundaries, looks.promise.clone())
+            (step, points.boundaries, points.promise.clone())
         };
         for choice in choices(number) {
             let image = self.sim.crash(choice);
             let hash = image.image_hash();
             {
-                let mut looks = self.looks.lock();
-                if !looks.tried.insert((hash, promise.archived)) {
+                let mut points = self.points.lock();
+                if !points.tried.insert((hash, promise.archived)) {
                     continue;
                 }
-                let distinct = u64::from(looks.images.insert(hash));
-                let count = looks.steps.entry(step.clone()).or_default();
+                let distinct = u64::from(points.images.insert(hash));
+                let count = points.steps.entry(step.clone()).or_default();
                 count.tried += 1;
                 count.distinct += distinct;
             }
             let what =
                 format!("after {step}, before operation {number} ({operation} of {}), {choice:?}", path.display());
-            judge(&image, &promise, &self.time, &what);
+            check_image(&image, &promise, &self.time, &what);
         }
     }
 }
 
-/// What a file is to the follower, or to its node.
-fn what_is(path: &Path) -> String {
+/// The role of a file, for the report.
+fn role_of(path: &Path) -> String {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     if !path.starts_with("/backups") {
         return format!("node: {:?}", FileClass::of(path)).to_lowercase();
@@ -130,9 +137,9 @@ fn what_is(path: &Path) -> String {
     }
 }
 
-struct WatchedDisk(Arc<Watched>);
+struct CheckedDisk(Arc<CrashChecker>);
 
-impl DiskInFront for WatchedDisk {
+impl DiskInFront for CheckedDisk {
     fn behind(&self) -> &dyn Disk {
         &self.0.sim
     }
@@ -140,7 +147,7 @@ impl DiskInFront for WatchedDisk {
         if mode == OpenMode::CreateNew {
             self.0.before("create", path);
         }
-        Ok(Arc::new(WatchedFile { inner: self.0.sim.open(path, mode)?, watched: self.0.clone() }))
+        Ok(Arc::new(CheckedFile { inner: self.0.sim.open(path, mode)?, checker: self.0.clone() }))
     }
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
         self.0.before("create directory", path);
@@ -164,171 +171,168 @@ impl DiskInFront for WatchedDisk {
     }
 }
 
-struct WatchedFile {
+struct CheckedFile {
     inner: Arc<dyn DiskFile>,
-    watched: Arc<Watched>,
+    checker: Arc<CrashChecker>,
 }
 
-impl FileInFront for WatchedFile {
+impl FileInFront for CheckedFile {
     fn behind(&self) -> &dyn DiskFile {
         &*self.inner
     }
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        self.watched.before("write", self.path());
+        self.checker.before("write", self.path());
         self.inner.write_at(parts, offset)
     }
     fn sync_data(&self) -> Result<(), StorageError> {
-        self.watched.before("sync", self.path());
+        self.checker.before("sync", self.path());
         self.inner.sync_data()
     }
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
-        self.watched.before("length", self.path());
+        self.checker.before("length", self.path());
         self.inner.set_len(length)
     }
     fn punch(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        self.watched.before("punch", self.path());
+        self.checker.before("punch", self.path());
         self.inner.punch(offset, length)
     }
 }
 
-/// Restores the end of a place to a disk of its own: its position, and what the trees hold.
-fn restored(places: &Backups) -> (Position, super::rig_test::Trees) {
+/// Restores the newest state to a new disk, and returns its position and trees.
+fn restored(backups: &Backups) -> (Position, super::rig_test::Trees) {
     let fresh: Arc<dyn Disk> = Arc::new(SimDisk::new(3));
-    let report = places.restore(&fresh, Path::new("/r"), node(), &restore_options(), &mut go_on).expect("restored");
+    let report =
+        backups.restore(&fresh, Path::new("/r"), node(), &restore_options(), &mut ignore_progress).expect("restored");
     let (engine, _) = Engine::open(fresh, Path::new("/r"), engine_options()).expect("opens");
     check(&engine);
     (report.restored, trees_of(&engine))
 }
 
-/// One disk that a power cut may leave: what was promised is there, and everything goes on.
-fn judge(image: &SimDisk, promise: &Promise, time: &TestSurroundings, what: &str) {
+/// Checks that a crash image keeps the promise, and that the node and the backup can continue.
+fn check_image(image: &SimDisk, promise: &Promise, time: &TestClock, what: &str) {
     let disk: Arc<dyn Disk> = Arc::new(image.clone());
-    let time = TestSurroundings(Arc::new(Mutex::new(*time.0.lock())));
-    let places = backups(&disk, "/backups", &time);
+    let time = TestClock(Arc::new(Mutex::new(*time.0.lock())));
+    let backups = open_backups(&disk, "/backups", &time);
 
-    let report = places.verify(&mut go_on).expect("readable");
+    let report = backups.verify(&mut ignore_progress).expect("readable");
     assert!(report.is_sound(), "{what}: {report:?}");
-    let (end, trees) = restored(&places);
+    let (end, trees) = restored(&backups);
     let model = promise.moments.iter().rev().find(|moment| moment.txn_id.0 == end.txn_id);
     let model = model.unwrap_or_else(|| panic!("{what}: the node was never at txn {}", end.txn_id));
     assert!(model.digest.0 == end.digest && model.trees == trees, "{what}: not the state of txn {}", end.txn_id);
     let archived = promise.archived;
-    assert!(end.index >= archived, "{what}: archived was {archived:?}, and there is {:?}", end.index);
-    assert!(end.index <= promise.applied, "{what}: {:?} of {:?} that was applied", end.index, promise.applied);
+    assert!(end.index >= archived, "{what}: archived {archived:?}, but restored {:?}", end.index);
+    assert!(end.index <= promise.applied, "{what}: restored {:?}, but applied {:?}", end.index, promise.applied);
 
     let (engine, _) = Engine::open(disk.clone(), Path::new("/db"), options()).expect("opens");
     catch_up(&engine);
     check(&engine);
     let applied = engine.applied().log_id.map(|log_id| log_id.index.0);
-    assert!(applied >= promise.applied, "{what}: the node forgot frames: {applied:?} of {:?}", promise.applied);
+    assert!(applied >= promise.applied, "{what}: the node lost frames: {applied:?} of {:?}", promise.applied);
 
-    let mut life = Life::new(engine, 77);
-    life.change(2, &time);
-    follow_to_the_end(&mut life, &places, &time, what);
-    let report = places.verify(&mut go_on).expect("readable");
-    assert!(report.is_sound(), "{what}, gone on: {report:?}");
-    assert!(restored(&places).1 == life.now().trees, "{what}, gone on: another end");
-    life.engine.close();
+    let mut workload = BackupWorkload::new(engine, 77);
+    workload.change(2, &time);
+    follow_to_the_end(&mut workload, &backups, &time, what);
+    let report = backups.verify(&mut ignore_progress).expect("readable");
+    assert!(report.is_sound(), "{what}, resumed: {report:?}");
+    assert!(restored(&backups).1 == workload.now().trees, "{what}, resumed: wrong final state");
+    workload.engine.close();
 }
 
-/// Follows what a node that came back has, until nothing waits. A chain that is long gets its full backup.
-fn follow_to_the_end(life: &mut Life, places: &Backups, time: &TestSurroundings, what: &str) {
+/// Archives all frames of a recovered node. Takes a full backup when the chain is long.
+fn follow_to_the_end(workload: &mut BackupWorkload, backups: &Backups, time: &TestClock, what: &str) {
     loop {
-        let mut follower = match places.follow(&life.engine, EVERY).expect("works") {
+        let mut follower = match backups.follow(&workload.engine, EVERY).unwrap() {
             Ok(follower) => follower,
             Err(super::WhyFull::ChainIsLong { .. }) => {
-                places.full(&life.engine, &mut go_on).expect("made");
+                backups.full(&workload.engine, &mut ignore_progress).unwrap();
                 continue;
             }
-            Err(why) => panic!("{what}: following does not go on: {why}"),
+            Err(why) => panic!("{what}: the backup cannot resume: {why}"),
         };
         loop {
-            match follower.step(AT_ONCE).expect("works") {
+            match follower.step(NO_WAIT).unwrap() {
                 Followed::FullDue(_) => break,
-                _ if follower.next_index() == life.engine.stays_until() => return follower.end().expect("works"),
+                _ if follower.next_index() == workload.engine.stays_until() => return follower.end().unwrap(),
                 _ => time.pass(EVERY / 3),
             }
         }
-        places.full(&life.engine, &mut go_on).expect("made");
+        backups.full(&workload.engine, &mut ignore_progress).unwrap();
     }
 }
 
-/// A life that is followed: increments that begin, grow, are sealed and follow each other, full ones where the chain is long, and
-/// the node's own checkpoints and purges. The same each time.
-fn live(watched: &Arc<Watched>) {
-    let disk: Arc<dyn Disk> = Arc::new(WatchedDisk(watched.clone()));
-    let time = &watched.time;
-    let engine = Engine::create(disk.clone(), Path::new("/db"), &identity(1), DatabaseId(9), options()).expect("new");
-    let mut life = Life::new(engine, 23);
-    let places = backups(&disk, "/backups", time);
-    life.change(120, time);
-    let made = places.full(&life.engine, &mut go_on).expect("made").backup.expect("a full one");
-    let applied = |life: &Life| life.engine.applied().log_id.map(|log_id| log_id.index.0);
-    watched.looks.lock().promise =
-        Promise { archived: made.end.index, applied: applied(&life), moments: life.moments.clone() };
-    let archived_is = |next: LogIndex| watched.looks.lock().promise.archived = next.0.checked_sub(1);
-    let mut follower = places.follow(&life.engine, EVERY).expect("works").expect("an increment can follow");
+/// Runs a deterministic workload with a continuous backup. It covers starting, growing and sealing increments, full
+/// backups of long chains, checkpoints and purges.
+fn run_workload(checker: &Arc<CrashChecker>) {
+    let disk: Arc<dyn Disk> = Arc::new(CheckedDisk(checker.clone()));
+    let time = &checker.time;
+    let engine = Engine::create(disk.clone(), Path::new("/db"), &identity(1), DatabaseId(9), options()).unwrap();
+    let mut workload = BackupWorkload::new(engine, 23);
+    let backups = open_backups(&disk, "/backups", time);
+    workload.change(120, time);
+    let backup = backups.full(&workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+    checker.points.lock().promise.archived = backup.end.index;
+    checker.points.lock().promise.update(&workload);
+    let set_archived = |next: LogIndex| checker.points.lock().promise.archived = next.0.checked_sub(1);
+    let mut follower = backups.follow(&workload.engine, EVERY).unwrap().expect("an increment can follow");
     {
-        let mut looks = watched.looks.lock();
-        (looks.follows, looks.step) = (true, "start".to_owned());
+        let mut points = checker.points.lock();
+        (points.follows, points.step) = (true, "start".to_owned());
     }
     for step in 0..STEPS {
-        life.step(time);
-        {
-            let mut looks = watched.looks.lock();
-            looks.promise.applied = applied(&life);
-            looks.promise.moments = life.moments.clone();
-        }
-        while follower.next_index() < life.engine.stays_until() {
-            match follower.step(AT_ONCE).expect("works") {
-                Followed::Saved(end) => watched.looks.lock().promise.archived = end.index,
+        workload.step(time);
+        checker.points.lock().promise.update(&workload);
+        while follower.next_index() < workload.engine.stays_until() {
+            match follower.step(NO_WAIT).unwrap() {
+                Followed::Saved(end) => checker.points.lock().promise.archived = end.index,
                 Followed::Nothing => {}
                 Followed::FullDue(_) => {
-                    let made = places.full(&life.engine, &mut go_on).expect("made").backup.expect("a full one");
-                    watched.looks.lock().promise.archived = made.end.index;
-                    follower = places.follow(&life.engine, EVERY).expect("works").expect("behind the full one");
+                    let backup = backups.full(&workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+                    checker.points.lock().promise.archived = backup.end.index;
+                    follower = backups.follow(&workload.engine, EVERY).unwrap().expect("an increment can follow");
                 }
-                Followed::Closed => unreachable!("nobody closed it"),
+                Followed::Closed => unreachable!("the engine is open"),
             }
         }
         if step % 17 == 16 {
-            // Its caller ends the increment, and the next frame begins another.
-            follower.end().expect("works");
-            archived_is(follower.next_index());
+            // End the increment. The next frame starts a new one.
+            follower.end().unwrap();
+            set_archived(follower.next_index());
         }
     }
-    life.engine.close();
+    workload.engine.close();
     loop {
-        match follower.step(AT_ONCE).expect("works") {
+        match follower.step(NO_WAIT).unwrap() {
             Followed::Closed => break,
             Followed::Nothing | Followed::Saved(_) => {}
             Followed::FullDue(_) => panic!("nothing was added"),
         }
     }
-    archived_is(follower.next_index());
-    // What the very last operation left.
-    watched.before("end", Path::new("/"));
+    set_archived(follower.next_index());
+    // Also crash after the last operation.
+    checker.before("end", Path::new("/"));
 }
 
-fn watched(one_in: u64) -> Arc<Watched> {
-    let looks = Mutex::new(Looks { one_in, ..Looks::default() });
-    Arc::new(Watched { sim: SimDisk::new(1), looks, time: TestSurroundings::default() })
+fn checker(one_in: u64) -> Arc<CrashChecker> {
+    let points = Mutex::new(CrashPoints { one_in, ..CrashPoints::default() });
+    Arc::new(CrashChecker { sim: SimDisk::new(1), points, time: TestClock::default() })
 }
 
-/// `CALAMUS_CRASH_MOMENTS` says how many boundaries are looked at, about, and `CALAMUS_CRASH_SEEDS` how many draws of each.
+/// `CALAMUS_CRASH_MOMENTS` sets the approximate number of crash points, and `CALAMUS_CRASH_SEEDS` the random images for
+/// each.
 #[test]
-fn what_is_followed_is_archived_whatever_the_power_leaves() {
-    let dry = watched(0);
-    live(&dry);
-    let count = dry.looks.lock().boundaries;
+fn a_continuous_backup_survives_power_cuts() {
+    let dry = checker(0);
+    run_workload(&dry);
+    let count = dry.points.lock().boundaries;
     let most = from_environment("CALAMUS_CRASH_MOMENTS", 30);
-    let tried = watched(count.div_ceil(most).max(1));
-    live(&tried);
-    let looks = tried.looks.lock();
-    assert_eq!(looks.boundaries, count, "a life is the same each time");
+    let tried = checker(count.div_ceil(most).max(1));
+    run_workload(&tried);
+    let points = tried.points.lock();
+    assert_eq!(points.boundaries, count, "the workload is deterministic");
     println!("| step | moments | disks tried | distinct |\n| --- | ---: | ---: | ---: |");
     let mut all = Count::default();
-    for (step, Count { boundaries, tried, distinct }) in &looks.steps {
+    for (step, Count { boundaries, tried, distinct }) in &points.steps {
         println!("| {step} | {boundaries} | {tried} | {distinct} |");
         all.boundaries += boundaries;
         all.tried += tried;
@@ -336,7 +340,7 @@ fn what_is_followed_is_archived_whatever_the_power_leaves() {
     }
     println!("| all | {} | {} | {} |", all.boundaries, all.tried, all.distinct);
     for step in ["part write", "part sync", "part rename", "manifest write", "manifest rename", "progress remove"] {
-        assert!(looks.steps.contains_key(&format!("backup: {step}")), "{step} is not part of that life");
+        assert!(points.steps.contains_key(&format!("backup: {step}")), "{step} is not covered by the workload");
     }
     assert!(all.tried >= most.min(count) / 2, "{} disks", all.tried);
 }

@@ -1,4 +1,5 @@
-//! Names of backups: the moment, and a number drawn, so that names sort by time and no two are equal.
+//! The names of backups and their objects. A backup id is a timestamp and a random suffix, so ids are unique and sort
+//! by time.
 //!
 //! ```text
 //! 20261126t222254.123456z-1a2b3c4d
@@ -6,48 +7,48 @@
 
 use std::fmt;
 
-/// The name of a backup, which sorts by the moment it began.
+/// The name of a backup. Ids sort by start time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BackupId(String);
 
 const LENGTH: usize = 32;
 
-/// Names left free before a full backup. Each attempt to finish it may use one.
-const ROOM_MICROS: u64 = 1_000;
+/// The timestamps left unused before a full backup. Each attempt to close the previous chain may use one.
+const GAP_MICROS: u64 = 1_000;
 
 impl BackupId {
-    /// The name of a backup that begins now, by the wall clock in microseconds since 1970. Behind `newest`, whatever the
-    /// clock says: the node that made that one may have had another.
+    /// The id of a backup that starts at `wall_micros`. It always sorts after `newest`, which may come from a node with
+    /// a different clock.
     #[must_use]
-    pub(super) fn new(wall_micros: u64, draw: u128, newest: Option<&Self>) -> Self {
+    pub(super) fn new(wall_micros: u64, suffix: u128, newest: Option<&Self>) -> Self {
         let mut micros = wall_micros.min(LAST_MICROS);
-        let draw = draw as u32;
+        let suffix = suffix as u32;
         loop {
-            let id = Self::at(micros, draw);
+            let id = Self::at(micros, suffix);
             match newest {
-                Some(newest) if id.moment() <= newest.moment() => micros = newest.micros() + 1,
+                Some(newest) if id.timestamp() <= newest.timestamp() => micros = newest.micros() + 1,
                 _ => return id,
             }
         }
     }
 
-    /// The name of a full backup: as [`Self::new`], and with room before it for [`Self::before`].
-    pub(super) fn of_full(wall_micros: u64, draw: u128, newest: Option<&Self>) -> Self {
-        let earliest = newest.map_or(0, |newest| newest.micros() + ROOM_MICROS);
-        Self::new(wall_micros.max(earliest), draw, newest)
+    /// Like [`Self::new`], for a full backup: leaves a gap for [`Self::before`].
+    pub(super) fn of_full(wall_micros: u64, suffix: u128, newest: Option<&Self>) -> Self {
+        let earliest = newest.map_or(0, |newest| newest.micros() + GAP_MICROS);
+        Self::new(wall_micros.max(earliest), suffix, newest)
     }
 
-    /// A name between `parent` and this full backup, for the increment that closes the chain of `parent`.
-    pub(super) fn before(&self, draw: u128, parent: &Self) -> Self {
-        Self::new(self.micros().saturating_sub(ROOM_MICROS), draw, Some(parent))
+    /// An id between `parent` and this full backup, for the increment that closes the chain of `parent`.
+    pub(super) fn before(&self, suffix: u128, parent: &Self) -> Self {
+        Self::new(self.micros().saturating_sub(GAP_MICROS), suffix, Some(parent))
     }
 
-    fn at(micros: u64, draw: u32) -> Self {
-        let moment = rfc3339(micros).replace(['-', ':'], "").to_ascii_lowercase();
-        Self(format!("{moment}-{draw:08x}"))
+    fn at(micros: u64, suffix: u32) -> Self {
+        let timestamp = rfc3339(micros).replace(['-', ':'], "").to_ascii_lowercase();
+        Self(format!("{timestamp}-{suffix:08x}"))
     }
 
-    fn moment(&self) -> &str {
+    fn timestamp(&self) -> &str {
         &self.0[..LENGTH - 8]
     }
 
@@ -59,7 +60,7 @@ impl BackupId {
         (days * 86_400 + second) * 1_000_000 + number(16..22)
     }
 
-    /// Reads a name; `None` if it is none.
+    /// Parses an id. Returns `None` if `text` is not a valid id.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         const PATTERN: &[u8; LENGTH] = b"00000000t000000.000000z-xxxxxxxx";
@@ -70,15 +71,34 @@ impl BackupId {
                 sign => byte == *sign,
             });
         let id = fits.then(|| Self(text.to_owned()))?;
-        let draw = u32::from_str_radix(&text[LENGTH - 8..], 16).ok()?;
+        let suffix = u32::from_str_radix(&text[LENGTH - 8..], 16).ok()?;
         let real = id.0[..4] >= *"1970" && (b"01"..=b"12").contains(&id.0.as_bytes()[4..6].first_chunk()?);
-        (real && Self::at(id.micros(), draw) == id).then_some(id)
+        (real && Self::at(id.micros(), suffix) == id).then_some(id)
     }
 
-    /// The name.
+    /// The id as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    pub(super) fn manifest_name(&self) -> String {
+        format!("{self}/manifest")
+    }
+
+    /// The object that marks an unfinished backup and records where to resume.
+    pub(super) fn progress_name(&self) -> String {
+        format!("{self}/progress")
+    }
+
+    /// The object that marks a backup whose removal has started.
+    pub(super) fn expired_name(&self) -> String {
+        format!("{self}/expired")
+    }
+
+    /// Parts are numbered from 1.
+    pub(super) fn part_name(&self, number: usize) -> String {
+        format!("{self}/part-{number:06}")
     }
 }
 
@@ -100,7 +120,8 @@ pub(super) fn rfc3339(micros: u64) -> String {
 /// The last microsecond of the year 9999.
 const LAST_MICROS: u64 = 253_402_300_799_999_999;
 
-/// Year, month and day of a day since 1970-01-01, after Howard Hinnant, "chrono-compatible low-level date algorithms".
+/// Converts days since 1970-01-01 to year, month and day. From Howard Hinnant, "chrono-Compatible Low-Level Date
+/// Algorithms".
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
@@ -112,7 +133,7 @@ fn date(days: u64) -> (u64, u64, u64) {
     (era * 400 + year + u64::from(month <= 2), month, day)
 }
 
-/// The other way round.
+/// The inverse of [`date`].
 fn days_until(year: u64, month: u64, day: u64) -> u64 {
     let year = year - u64::from(month <= 2);
     let (era, year) = (year / 400, year % 400);
@@ -126,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_its_moment() {
+    fn an_id_encodes_its_timestamp() {
         let id = BackupId::new(1_795_731_774_123_456, 0x1_1a2b_3c4d, None);
         assert_eq!(id.as_str(), "20261126t222254.123456z-1a2b3c4d");
         assert_eq!(BackupId::new(951_782_400_000_000, 0, None).as_str(), "20000229t000000.000000z-00000000");
@@ -147,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_refused() {
+    fn invalid_ids_are_rejected() {
         let good = "20261126t222254.123456z-1a2b3c4d";
         assert!(BackupId::parse(good).is_some());
         for bad in [

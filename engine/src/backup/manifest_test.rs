@@ -2,7 +2,7 @@ use calamus_disk::ids::NEVER_REACHED;
 
 use super::manifest::*;
 
-pub(in crate::backup) fn example() -> Manifest {
+fn example() -> Manifest {
     let at = |index: u64| Position {
         term: Some(2),
         index: Some(index),
@@ -85,26 +85,26 @@ const GOLDEN: &str = r#"{
 fn golden_bytes() {
     let bytes = example().encode();
     let hash = xxhash_rust::xxh3::xxh3_128(GOLDEN.as_bytes());
-    assert_eq!(String::from_utf8(bytes.clone()).expect("text"), format!("{GOLDEN}xxh3-128 {hash:032x}\n"));
+    assert_eq!(String::from_utf8(bytes.clone()).unwrap(), format!("{GOLDEN}xxh3-128 {hash:032x}\n"));
     assert_eq!(Manifest::decode(&bytes), Ok(example()));
 }
 
 #[test]
-fn every_changed_byte_is_found_and_every_missing_one() {
+fn every_changed_or_missing_byte_is_detected() {
     let bytes = example().encode();
-    for place in 0..bytes.len() {
+    for offset in 0..bytes.len() {
         for bit in [0x01, 0x20, 0x80] {
             let mut bad = bytes.clone();
-            bad[place] ^= bit;
-            assert!(Manifest::decode(&bad).is_err(), "byte {place}");
+            bad[offset] ^= bit;
+            assert!(Manifest::decode(&bad).is_err(), "byte {offset}");
         }
-        assert!(Manifest::decode(&bytes[..place]).is_err(), "{place} bytes");
+        assert!(Manifest::decode(&bytes[..offset]).is_err(), "{offset} bytes");
     }
     assert!(Manifest::decode(&[&bytes[..], b"\n"].concat()).is_err());
 }
 
 #[test]
-fn what_contradicts_itself_is_refused() {
+fn inconsistent_manifests_are_rejected() {
     let changes: [fn(&mut Manifest); 8] = [
         |manifest| manifest.format = 2,
         |manifest| manifest.id = "x".into(),

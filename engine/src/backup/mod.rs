@@ -1,62 +1,50 @@
-//! Backups that are the journal: pages and frames in a place of their own, from which the state of any moment can be had.
+//! Backups: pages and journal frames in a directory or a bucket, from which any point in time can be restored.
 //!
 //! ```text
-//! full backup          pages, and frames from the checkpoint that they start from to what was applied after the last page
-//! incremental          the frames from the end of its parent on
-//! chain                a full one with its increments
+//! full backup   pages, and the frames from their checkpoint to the state applied after the last page was read
+//! increment     the frames after the end of its parent
+//! chain         a full backup and its increments
 //!
-//! PLACE/<backup id>/manifest, part-000001, part-000002 ...      a folder, or a prefix, a backup: the id sorts by time
+//! STORE/<backup id>/manifest, part-000001, part-000002 ...      one folder per backup; ids sort by time
 //! ```
 //!
-//! Not covered by [what is promised](crate#what-is-stable).
+//! Not covered by the [stability promise](crate#what-is-stable).
 //!
-//! Why a restore ends in the state that was backed up, although pages were copied while they changed: a full backup is the
-//! stream of [`crate::replica::seed`], whose argument holds here too. The frames of a full backup go at least to the target of the
-//! newest checkpoint after the last page, so no point before its end can be restored from it; one behind it can, by fewer
-//! frames of its increments. At the end of the replay the digest must be the record's, and every page its checksum's.
+//! **Pages may change while they are copied.** A full backup is a stored seed stream, so the argument in
+//! [`crate::replica::seed`] applies. All frames of a full backup are needed to make its pages consistent, so its end is
+//! the earliest point that it can restore. Later points need a prefix of its increments. After the replay, a restore
+//! verifies the digest and every page checksum.
 //!
-//! Why no reader sees half a backup: an object is there whole or not at all ([`BackupStore`]), and a backup is there when
-//! its manifest is, which is put last. Crash by crash: `full.rs`, `follow.rs`, `catalog.rs`, `expire.rs`.
+//! **A reader never sees half a backup.** Objects appear atomically ([`BackupStore`]), and a backup exists only once
+//! its manifest does, which is written last. `writer.rs`, `follow.rs` and `catalog.rs` describe a crash at each step.
 //!
-//! Why no two backups mix: a manifest names database, cluster, timeline, every part by its hash, and its parent by the hash
-//! of the parent's manifest. A restore makes a new cluster on a new timeline (`restore/mod.rs`), whose backups
-//! follow none of the old ones; and a place takes backups of one cluster only.
+//! **Histories never mix.** A manifest holds the database, cluster and timeline, the hash of every part, and the hash
+//! of the parent's manifest. A restore creates a new cluster on a new timeline, and a store accepts backups of one
+//! cluster only.
 //!
-//! One writer at a time writes to a place; who that is, is agreed elsewhere. Any number read.
+//! A store has one writer at a time, which the caller must ensure, and any number of readers.
 //!
-//! | file | what |
+//! | file | job |
 //! | --- | --- |
-//! | `store`, `directory` | the door to a place, and a directory as one |
-//! | `surroundings`, `progress` | time and chance; how far it is, and how fast it may go |
-//! | `id`, `manifest`, `sealed`, `interrupted` | names, and the small objects |
-//! | `chunk`, `output`, `ahead`, `input`, `track` | parts: written, read, frames in order |
-//! | `full`, `increment`, `growing`, `follow` | making backups |
-//! | `catalog`, `expire`, `verify` | what there is, what can go, whether it is sound |
-//! | `restore`, `seed` | a new database from a chain, or from a directory whose cluster is lost; a new replica |
+//! | `writer`, `follow` | write full, incremental and continuous backups |
+//! | `reader` | read a backup and check it against its manifest |
+//! | `restore/` | restore, verify or seed from a chain; recover a cluster from a surviving node |
+//! | `catalog` | list and expire backups |
+//! | `id`, `manifest`, `chunk` | formats: names, JSON objects, parts and chunks |
+//! | `store` | the object store interface, and its implementation for directories |
+//! | `progress` | the clock, progress reports and the rate limit |
 
-mod ahead;
 mod catalog;
 mod chunk;
-mod directory;
 mod error;
-mod expire;
 mod follow;
-mod full;
-mod growing;
 mod id;
-mod writer;
-mod reader;
-mod interrupted;
 mod manifest;
-mod output;
 mod progress;
+mod reader;
 mod restore;
-mod sealed;
-mod seed;
 mod store;
-mod surroundings;
-mod track;
-mod verify;
+mod writer;
 
 #[cfg(test)]
 mod clock_test;
@@ -87,36 +75,35 @@ mod survivor_test;
 
 use std::sync::Arc;
 
-pub use catalog::{Backup, BackupProblem, Catalog, Chain, Leftover};
-pub use directory::DirectoryStore;
+pub use catalog::{Backup, BackupProblem, Catalog, Chain, ExpireReport, Keep, Leftover};
 pub use error::{BackupError, ChainError, RestoreError};
-pub use expire::{ExpireReport, Keep};
 pub use follow::{Followed, Follower};
 pub use id::BackupId;
-pub use writer::{BackupReport, WhyFull};
 pub use manifest::{BackupKind, FORMAT_VERSION, Manifest, Membership, Parent, PartInfo, Position};
-pub use progress::{BackupProgress, OnProgress, Stage};
-pub use restore::{
-    ForkPoint, NewNode, RecoverReport, RestoreOptions, RestorePoint, RestoreReport, SurvivorReport, examine, recover,
-};
-pub use seed::OnPiece;
-pub use store::{BackupStore, ObjectInfo, ObjectWriter, StoreError};
-pub use surroundings::{RealSurroundings, Surroundings};
-pub use verify::VerifyReport;
+pub use progress::{BackupProgress, Clock, OnProgress, Stage, SystemClock};
+pub use restore::fork::ForkPoint;
+pub use restore::survivor::{RecoverReport, SurvivorReport, examine, recover};
+pub use restore::{NewNode, OnPiece, RestoreOptions, RestorePoint, RestoreReport, VerifyReport};
+pub use store::{BackupStore, DirectoryStore, ObjectInfo, ObjectWriter, StoreError};
+pub use writer::{BackupReport, WhyFull};
+
+#[doc(hidden)]
+#[deprecated(note = "use `Clock` and `SystemClock`")]
+pub use progress::{Clock as Surroundings, SystemClock as RealSurroundings};
 
 /// How backups are written.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct BackupOptions {
-    /// A part ends when it has so many bytes.
+    /// The size at which a part is finished, in bytes.
     pub part_bytes: u64,
-    /// A chunk ends when it holds so many bytes of pages or frames; at most 8 MiB.
+    /// The uncompressed size at which a chunk is finished, in bytes; at most 8 MiB.
     pub chunk_bytes: usize,
-    /// Whether chunks are compressed, by LZ4, where that makes them shorter.
+    /// Whether to compress chunks with LZ4. Chunks that would not shrink are stored uncompressed.
     pub compress: bool,
-    /// How many bytes a second are copied at most.
+    /// The rate limit for copying.
     pub bytes_per_second: Option<u64>,
-    /// A backup that would keep more journal than this, in bytes, is given up: the node needs its disk.
+    /// The most journal that a backup may pin, in bytes. Beyond that the backup fails, to protect the node's disk.
     pub hold_bytes: u64,
 }
 
@@ -126,31 +113,31 @@ impl Default for BackupOptions {
     }
 }
 
-/// The backups in a place.
+/// The backups in one store.
 #[derive(Clone)]
 pub struct Backups {
     store: Arc<dyn BackupStore>,
-    surroundings: Arc<dyn Surroundings>,
+    clock: Arc<dyn Clock>,
     options: BackupOptions,
 }
 
 impl Backups {
-    /// The backups in `store`.
+    /// Opens the backups in `store`.
     ///
     /// # Panics
-    /// When a chunk is to hold nothing, or more than 8 MiB.
+    /// If `options.chunk_bytes` is 0 or more than 8 MiB.
     #[must_use]
     pub fn new(store: Arc<dyn BackupStore>, options: BackupOptions) -> Self {
-        Self::with(store, Arc::new(RealSurroundings::default()), options)
+        Self::with(store, Arc::new(SystemClock::default()), options)
     }
 
-    /// As [`Self::new`], with time and chance from elsewhere.
+    /// Like [`Self::new`], with a custom clock.
     ///
     /// # Panics
-    /// As there.
+    /// See [`Self::new`].
     #[must_use]
-    pub fn with(store: Arc<dyn BackupStore>, surroundings: Arc<dyn Surroundings>, options: BackupOptions) -> Self {
+    pub fn with(store: Arc<dyn BackupStore>, clock: Arc<dyn Clock>, options: BackupOptions) -> Self {
         assert!((1..=8 << 20).contains(&options.chunk_bytes), "chunks of {} bytes", options.chunk_bytes);
-        Self { store, surroundings, options }
+        Self { store, clock, options }
     }
 }

@@ -1,128 +1,141 @@
-//! How far it is, how fast it goes, and how fast it may.
+//! The clock, progress reports and the rate limit of long operations.
 
+use std::hash::{BuildHasher, RandomState};
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::surroundings::Surroundings;
+use calamus_disk::RateLimiter;
 
-/// How far a backup, a restore or a check is.
+/// The progress of a backup, a restore or a verification.
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct BackupProgress {
-    /// What is being done.
+    /// The current stage.
     pub stage: Stage,
-    /// Bytes done, of all stages.
+    /// Bytes processed in all stages.
     pub done_bytes: u64,
-    /// Bytes to do, as far as is known; grows while others write.
+    /// The estimated total, in bytes. It grows with concurrent writes.
     pub total_bytes: u64,
-    /// Since it began.
+    /// The time since the start.
     pub elapsed: Duration,
-    /// Bytes a second, since it began.
+    /// The average rate since the start.
     pub bytes_per_second: u64,
-    /// Time left at that rate; `None` before there is one.
+    /// The remaining time at that rate; `None` until the rate is known.
     pub left: Option<Duration>,
 }
 
-/// What is being done.
+/// A stage of a backup, a restore or a verification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Stage {
-    /// Pages are copied.
+    /// Copying pages.
     Pages,
-    /// Frames are copied, or replayed.
+    /// Copying or replaying frames.
     Frames,
-    /// Pages are compared with their checksums.
+    /// Verifying page checksums.
     Verify,
 }
 
-/// Is told of progress; ends the work by [`ControlFlow::Break`].
+/// A progress callback. It cancels the operation by returning [`ControlFlow::Break`].
 pub type OnProgress<'p> = &'p mut dyn FnMut(BackupProgress) -> ControlFlow<()>;
 
-/// Time in which nothing was moved is made up for up to so much of it, which a sleep may well oversleep. More would be a
-/// burst at full speed behind each stall, beside writers whose syncs then wait: the limit would be kept on average, and by
-/// nobody who looks.
-const MADE_UP_FOR: Duration = Duration::from_millis(20);
+/// How much idle time the rate limit makes up for: enough to cover a sleep that overshoots. More would allow a burst
+/// at full speed after each stall, which would delay the syncs of concurrent writers.
+const MAX_CATCH_UP: Duration = Duration::from_millis(20);
 
-/// Whoever hears of progress wants it to end.
+/// The progress callback cancelled the operation.
 pub(super) struct Stopped;
 
-/// Counts what is done, tells of it, and waits where it goes too fast.
+/// Counts bytes, reports progress and enforces the rate limit.
 pub(super) struct Meter<'m> {
-    surroundings: &'m dyn Surroundings,
+    clock: &'m dyn Clock,
     on_progress: OnProgress<'m>,
     began: Duration,
-    most_bytes_per_second: Option<u64>,
-    done_bytes: u64,
+    limiter: Option<RateLimiter>,
     total_bytes: u64,
-    /// What the bound on the rate is for: bytes that were moved, not those that were passed over.
     moved_bytes: u64,
-    /// When they may all have been moved, since it began.
-    due: Duration,
+    skipped_bytes: u64,
 }
 
 impl<'m> Meter<'m> {
-    pub(super) fn new(
-        surroundings: &'m dyn Surroundings,
-        most_bytes_per_second: Option<u64>,
-        total_bytes: u64,
-        on_progress: OnProgress<'m>,
-    ) -> Self {
-        let began = surroundings.elapsed();
-        Self {
-            surroundings,
-            on_progress,
-            began,
-            most_bytes_per_second,
-            done_bytes: 0,
-            total_bytes,
-            moved_bytes: 0,
-            due: Duration::ZERO,
-        }
+    pub(super) fn new(clock: &'m dyn Clock, bytes_per_second: Option<u64>, on_progress: OnProgress<'m>) -> Self {
+        let limiter = bytes_per_second.map(|limit| RateLimiter::new(limit.max(1)));
+        Self { clock, on_progress, began: clock.elapsed(), limiter, total_bytes: 0, moved_bytes: 0, skipped_bytes: 0 }
     }
 
-    /// There is more to do than was known.
-    pub(super) fn more(&mut self, bytes: u64) {
+    pub(super) fn add_total(&mut self, bytes: u64) {
         self.total_bytes += bytes;
     }
 
-    /// So much was passed over: it is done, and cost nothing.
+    /// Counts bytes that need no copying. They do not count towards the rate.
     pub(super) fn skip(&mut self, bytes: u64) {
-        self.done_bytes += bytes;
+        self.skipped_bytes += bytes;
     }
 
-    /// So much was moved. Waits until it may have been, and tells how far it is.
+    /// Counts copied bytes, sleeps as long as the rate limit requires, and reports progress.
     pub(super) fn moved(&mut self, stage: Stage, bytes: u64) -> Result<(), Stopped> {
-        self.done_bytes += bytes;
         self.moved_bytes += bytes;
-        if let Some(most) = self.most_bytes_per_second {
-            let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(most.max(1));
-            let takes = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-            let now = self.elapsed();
-            self.due = self.due.max(now.saturating_sub(MADE_UP_FOR)).saturating_add(takes);
-            let early = self.due.saturating_sub(now);
-            if !early.is_zero() {
-                self.surroundings.sleep(early);
+        let elapsed = || self.clock.elapsed().saturating_sub(self.began);
+        if let Some(limiter) = &mut self.limiter {
+            let now = elapsed();
+            limiter.reserve(bytes, now.saturating_sub(MAX_CATCH_UP));
+            let wait = limiter.backlog(now);
+            if !wait.is_zero() {
+                self.clock.sleep(wait);
             }
         }
-        self.tell(stage)
-    }
-
-    fn elapsed(&self) -> Duration {
-        self.surroundings.elapsed().saturating_sub(self.began)
-    }
-
-    fn tell(&mut self, stage: Stage) -> Result<(), Stopped> {
-        let elapsed = self.elapsed();
-        let nanos = elapsed.as_nanos();
-        let rate = (u128::from(self.moved_bytes) * 1_000_000_000).checked_div(nanos).unwrap_or(0);
+        let elapsed = elapsed();
+        let rate = (u128::from(self.moved_bytes) * 1_000_000_000).checked_div(elapsed.as_nanos()).unwrap_or(0);
         let bytes_per_second = u64::try_from(rate).unwrap_or(u64::MAX);
-        let total_bytes = self.total_bytes.max(self.done_bytes);
-        let left = (total_bytes - self.done_bytes).checked_div(bytes_per_second).map(Duration::from_secs);
-        let done_bytes = self.done_bytes;
-        let told = BackupProgress { stage, done_bytes, total_bytes, elapsed, bytes_per_second, left };
-        match (self.on_progress)(told) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(Stopped),
-        }
+        let done_bytes = self.moved_bytes + self.skipped_bytes;
+        let total_bytes = self.total_bytes.max(done_bytes);
+        let left = (total_bytes - done_bytes).checked_div(bytes_per_second).map(Duration::from_secs);
+        let progress = BackupProgress { stage, done_bytes, total_bytes, elapsed, bytes_per_second, left };
+        (self.on_progress)(progress).continue_value().ok_or(Stopped)
+    }
+}
+
+/// The source of time and random ids. Tests replace it, so that they are repeatable and never sleep.
+pub trait Clock: Send + Sync {
+    /// Monotonic time since an arbitrary start.
+    fn elapsed(&self) -> Duration;
+    /// Wall time, in microseconds since 1970.
+    fn wall_micros(&self) -> u64;
+    /// Blocks the calling thread.
+    fn sleep(&self, duration: Duration);
+    /// A random number, for use as a unique id.
+    fn draw(&self) -> u128;
+}
+
+/// The operating system's clock.
+#[derive(Clone, Copy, Debug)]
+pub struct SystemClock {
+    began: Instant,
+}
+
+impl Default for SystemClock {
+    fn default() -> Self {
+        Self { began: Instant::now() }
+    }
+}
+
+impl Clock for SystemClock {
+    fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    fn wall_micros(&self) -> u64 {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn sleep(&self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
+
+    /// Uses the standard library's random hash keys, which the operating system seeds.
+    fn draw(&self) -> u128 {
+        let half = || u128::from(RandomState::new().hash_one(self.wall_micros()));
+        half() << 64 | half()
     }
 }

@@ -1,4 +1,4 @@
-//! What a disk does to a restore.
+//! A restore detects faults of the destination disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,34 +6,35 @@ use std::sync::Arc;
 use calamus_disk::{Disk, Fault, SimDisk, Trouble};
 
 use super::error::RestoreError;
-use super::rig_test::{TestSurroundings, backups, go_on, new_engine, node, restore_options};
+use super::rig_test::{TestClock, ignore_progress, new_engine, node, open_backups, restore_options};
 use crate::engine::Engine;
 use crate::tree::page::PAGE_BYTES;
 
-/// A write of a page is acknowledged and lost, or lands elsewhere: no sum that is taken on the way to the disk would tell.
+/// The disk acknowledges a page write, but loses or misdirects it. Only reading the file back reveals that.
 #[test]
-fn a_page_that_the_disk_lost_or_put_elsewhere_is_found() {
+fn a_lost_or_misdirected_page_write_is_detected() {
     let source: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let engine = new_engine(&source, 9);
     crate::engine::rig_test::commit(&engine, |batch| {
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         for key in 0..60_u32 {
-            batch.put("t", &key.to_be_bytes(), &[key as u8; 3_000]).expect("fits");
+            batch.put("t", &key.to_be_bytes(), &[key as u8; 3_000]).unwrap();
         }
     });
-    engine.checkpoint().expect("works");
-    let places = backups(&source, "/backups", &TestSurroundings::default());
-    let made = places.full(&engine, &mut go_on).expect("made").backup.expect("a full one");
-    assert!(made.pages > 20 && made.frames == 0, "only pages, which nothing writes again: {made:?}");
+    engine.checkpoint().unwrap();
+    let backups = open_backups(&source, "/backups", &TestClock::default());
+    let backup = backups.full(&engine, &mut ignore_progress).unwrap().backup.unwrap();
+    assert!(backup.pages > 20 && backup.frames == 0, "no frame may overwrite the pages: {backup:?}");
     for fault in [Fault::LostWrite, Fault::MisdirectedWrite(PAGE_BYTES as u64)] {
-        for page in 0..made.pages {
+        for page in 0..backup.pages {
             let disk = SimDisk::new(2);
             disk.plan(Trouble::new(fault).of("data").after(page));
             let target: Arc<dyn Disk> = Arc::new(disk.clone());
-            let refused = places.restore(&target, Path::new("/new"), node(), &restore_options(), &mut go_on);
+            let rejected =
+                backups.restore(&target, Path::new("/new"), node(), &restore_options(), &mut ignore_progress);
             assert_eq!(disk.faults_happened(), 1, "{fault:?} of write {page}");
-            assert!(matches!(refused, Err(RestoreError::Differs(_))), "{fault:?} of write {page}: {refused:?}");
-            assert!(!Engine::exists(&*target, Path::new("/new")).expect("known"));
+            assert!(matches!(rejected, Err(RestoreError::Differs(_))), "{fault:?} of write {page}: {rejected:?}");
+            assert!(!Engine::exists(&*target, Path::new("/new")).unwrap());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What tests of backups are written with: a clock that nobody waits for, and an engine that lives at random beside a map.
+//! Shared by the backup tests: a manual clock, a store in memory, and a random workload with a model.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -14,8 +14,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    BackupOptions, BackupProgress, BackupStore, Backups, DirectoryStore, NewNode, ObjectInfo, ObjectWriter,
-    RestoreOptions, StoreError, Surroundings,
+    BackupOptions, BackupProgress, BackupStore, Backups, Clock, DirectoryStore, NewNode, ObjectInfo, ObjectWriter,
+    RestoreOptions, StoreError,
 };
 use crate::engine::rig_test::{append, frame_of, options};
 use crate::engine::{Engine, EngineOptions};
@@ -23,11 +23,11 @@ use crate::journal::JournalOptions;
 use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::store::meta::NodeIdentity;
 
-/// A clock that moves when it is asked to, or slept by; what is drawn is counted; by how many seconds the wall clock is wrong.
+/// A manual clock. Holds the elapsed time, the number of ids drawn, and the wall clock's error in seconds.
 #[derive(Clone, Default)]
-pub(crate) struct TestSurroundings(pub(crate) Arc<Mutex<(Duration, u128, i64)>>);
+pub(crate) struct TestClock(pub(crate) Arc<Mutex<(Duration, u128, i64)>>);
 
-impl TestSurroundings {
+impl TestClock {
     pub(crate) fn set_wrong_by(&self, seconds: i64) {
         self.0.lock().2 = seconds;
     }
@@ -37,7 +37,7 @@ impl TestSurroundings {
     }
 }
 
-/// A place in memory, as a bucket is one: copies are cheap.
+/// A store in memory that is cheap to copy.
 #[derive(Default)]
 pub(crate) struct MapStore(pub(crate) Arc<Mutex<BTreeMap<String, Bytes>>>);
 
@@ -88,10 +88,10 @@ impl ObjectWriter for MapWriter {
     }
 }
 
-/// The wall clock's beginning.
+/// The initial wall time.
 pub(crate) const WALL_START: u64 = 1_790_000_000_000_000;
 
-impl Surroundings for TestSurroundings {
+impl Clock for TestClock {
     fn elapsed(&self) -> Duration {
         self.0.lock().0
     }
@@ -101,8 +101,8 @@ impl Surroundings for TestSurroundings {
         (WALL_START + elapsed.as_micros() as u64).saturating_add_signed(error * 1_000_000)
     }
 
-    fn sleep(&self, how_long: Duration) {
-        self.pass(how_long);
+    fn sleep(&self, duration: Duration) {
+        self.pass(duration);
     }
 
     fn draw(&self) -> u128 {
@@ -116,12 +116,12 @@ pub(crate) fn small() -> BackupOptions {
     BackupOptions { part_bytes: 24 << 10, chunk_bytes: 16 << 10, hold_bytes: u64::MAX, ..BackupOptions::default() }
 }
 
-pub(crate) fn backups(disk: &Arc<dyn Disk>, root: &str, time: &TestSurroundings) -> Backups {
+pub(crate) fn open_backups(disk: &Arc<dyn Disk>, root: &str, time: &TestClock) -> Backups {
     let store = Arc::new(DirectoryStore::new(disk.clone(), Path::new(root)));
     Backups::with(store, Arc::new(time.clone()), small())
 }
 
-pub(crate) fn go_on(_: BackupProgress) -> ControlFlow<()> {
+pub(crate) fn ignore_progress(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
@@ -145,13 +145,13 @@ pub(crate) fn restore_options() -> RestoreOptions {
 
 /// A number from the environment.
 pub(crate) fn from_environment(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// The engine that tests make backups of.
+/// The engine that tests back up.
 pub(crate) fn new_engine(disk: &Arc<dyn Disk>, database: u128) -> Engine {
-    let (place, identity) = (Path::new("/db"), crate::engine::rig_test::identity(1));
-    Engine::create(disk.clone(), place, &identity, DatabaseId(database), engine_options()).expect("new")
+    let (path, identity) = (Path::new("/db"), crate::engine::rig_test::identity(1));
+    Engine::create(disk.clone(), path, &identity, DatabaseId(database), engine_options()).unwrap()
 }
 
 /// Trees by name, as plain maps.
@@ -166,16 +166,16 @@ pub(crate) struct Moment {
     pub(crate) trees: Trees,
 }
 
-/// An engine that is written to at random, and every state that it has been in.
-pub(crate) struct Life {
+/// Writes random transactions to an engine, and records every resulting state.
+pub(crate) struct BackupWorkload {
     pub(crate) engine: Engine,
     pub(crate) random: StdRng,
     pub(crate) moments: Vec<Moment>,
     term: u64,
 }
 
-impl Life {
-    /// Goes on from what the engine holds: nothing, at first.
+impl BackupWorkload {
+    /// Starts from the engine's current contents.
     pub(crate) fn new(engine: Engine, seed: u64) -> Self {
         let applied = engine.applied();
         let moment = Moment {
@@ -189,25 +189,25 @@ impl Life {
     }
 
     pub(crate) fn now(&self) -> &Moment {
-        self.moments.last().expect("it was something from the beginning")
+        self.moments.last().expect("the initial state is recorded")
     }
 
-    /// A batch of a few transactions, or an entry of another kind, or a checkpoint.
-    pub(crate) fn step(&mut self, time: &TestSurroundings) {
+    /// Performs one random action: a batch of transactions, another kind of entry, or a checkpoint.
+    pub(crate) fn step(&mut self, time: &TestClock) {
         time.pass(Duration::from_micros(self.random.random_range(0..2_000_000)));
         match self.random.random_range(0..20) {
-            0 => self.other(FrameKind::Blank, Bytes::new()),
+            0 => self.commit_non_record(FrameKind::Blank, Bytes::new()),
             1 => {
                 let members = Bytes::from(vec![b'm'; self.random.random_range(1..60)]);
-                self.other(FrameKind::Membership, members);
+                self.commit_non_record(FrameKind::Membership, members);
             }
-            2..5 => drop(self.engine.checkpoint().expect("works")),
+            2..5 => drop(self.engine.checkpoint().unwrap()),
             _ => self.write(time),
         }
     }
 
-    /// Steps until so many frames have changed what the trees hold.
-    pub(crate) fn change(&mut self, times: usize, time: &TestSurroundings) {
+    /// Steps until the contents of the trees have changed `times` times.
+    pub(crate) fn change(&mut self, times: usize, time: &TestClock) {
         for _ in 0..times {
             let before = self.now().trees.clone();
             while self.now().trees == before {
@@ -216,58 +216,58 @@ impl Life {
         }
     }
 
-    fn other(&mut self, kind: FrameKind, bytes: Bytes) {
+    fn commit_non_record(&mut self, kind: FrameKind, bytes: Bytes) {
         self.term += u64::from(kind == FrameKind::Blank);
         let last = self.engine.log_state().last.map_or(0, |last| last.index.0 + 1);
         let commit = self.engine.applied().log_id.map(|log_id| log_id.index);
         let (log_id, chain) = (LogId::new(self.term, last), self.engine.last_chain());
-        self.take(&Frame::encode(kind, log_id, commit, chain, Payload::new(bytes)));
+        self.commit(&Frame::encode(kind, log_id, commit, chain, Payload::new(bytes)));
     }
 
-    fn take(&self, frame: &Frame) {
+    fn commit(&self, frame: &Frame) {
         append(&self.engine, vec![frame.clone()]);
         self.engine.apply(frame).expect("applies");
-        // As a consensus that keeps nothing for anybody: only pins hold the journal.
-        self.engine.purge(frame.log_id()).expect("only noted");
+        // Purge eagerly, so that only pins retain the journal.
+        self.engine.purge(frame.log_id()).unwrap();
     }
 
-    fn write(&mut self, time: &TestSurroundings) {
+    fn write(&mut self, time: &TestClock) {
         let mut trees = self.now().trees.clone();
-        let mut batch = self.engine.begin_batch().expect("memory");
+        let mut batch = self.engine.begin_batch().unwrap();
         for _ in 0..self.random.random_range(1..4) {
             batch.begin_txn();
             for _ in 0..self.random.random_range(1..8) {
                 let tree = ["a", "b", "$c"][self.random.random_range(0..3)];
-                if batch.create_tree(tree).expect("works") {
+                if batch.create_tree(tree).unwrap() {
                     trees.insert(tree.to_owned(), BTreeMap::new());
                 }
-                let entries = trees.get_mut(tree).expect("made at the latest now");
+                let entries = trees.get_mut(tree).expect("created above");
                 let key = self.random.random_range(0..150_u32).to_be_bytes().to_vec();
                 match self.random.random_range(0..60) {
                     0..18 => {
-                        batch.delete(tree, &key).expect("works");
+                        batch.delete(tree, &key).unwrap();
                         entries.remove(&key);
                     }
                     18 => {
-                        batch.drop_tree(tree).expect("works");
+                        batch.drop_tree(tree).unwrap();
                         trees.remove(tree);
                     }
                     _ => {
                         let length = [20, 600, 3_000, 12_000][self.random.random_range(0..4)];
                         let mut value = vec![self.random.random::<u8>(); self.random.random_range(0..length)];
                         value.iter_mut().step_by(13).for_each(|byte| *byte = self.random.random());
-                        batch.put(tree, &key, &value).expect("fits");
+                        batch.put(tree, &key, &value).unwrap();
                         entries.insert(key, value);
                     }
                 }
             }
             batch.commit_txn();
         }
-        let Some(staged) = batch.seal(time.wall_micros()).expect("it fits") else { return };
+        let Some(staged) = batch.seal(time.wall_micros()).unwrap() else { return };
         let frame = frame_of(&self.engine, &staged);
         let (last, chain) = (frame.log_id().index.0, self.engine.last_chain());
         let payload = frame.payload().clone();
-        self.take(&Frame::encode(FrameKind::Record, LogId::new(self.term, last), frame.commit(), chain, payload));
+        self.commit(&Frame::encode(FrameKind::Record, LogId::new(self.term, last), frame.commit(), chain, payload));
         let applied = self.engine.applied();
         let moment =
             Moment { txn_id: applied.txn_id, digest: applied.digest, wall_micros: applied.wall_time_micros, trees };
@@ -275,7 +275,7 @@ impl Life {
     }
 }
 
-/// All trees of an engine but the one that a restore makes.
+/// All trees except `$timelines`, which a restore adds.
 pub(crate) fn trees_of(engine: &Engine) -> Trees {
     let names = engine.read().list_trees().expect("readable");
     let names = names.into_iter().map(|tree| tree.name).filter(|name| name != "$timelines");

@@ -1,71 +1,262 @@
-//! The door to where backups are: named objects that never change once they can be seen.
+//! The interface to backup storage, and its implementation for directories.
 //!
-//! A directory is one such place ([`super::DirectoryStore`]), a bucket another. So the door asks for no more than a bucket
-//! has: no append, no rename, no lock. An object appears whole under its name or not at all; a reader never sees half of
-//! one. Parts are streamed, in pieces of a few MiB at most, and their size is bounded; manifests are small and put whole.
-//! A manifest may be put again under its name: a reader sees the old one or the new one.
+//! [`BackupStore`] requires no more than a bucket offers: no append, rename or lock. An object appears atomically under
+//! its name. Parts have a bounded size and are streamed in pieces of at most a few MiB. Manifests are small and are
+//! written in one call. When a manifest is replaced, a reader sees either the old or the new version.
 //!
-//! Names are parts of lower case letters, digits and the signs `-` and `.`, joined by `/`. Who calls keeps to that.
+//! Callers only use names made of lowercase letters, digits, `-` and `.`, with `/` as the separator.
+
+use std::io::{ErrorKind, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
+use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
 
-/// An object, as it is listed.
+/// An entry in a listing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ObjectInfo {
-    /// Its name.
+    /// The object's name.
     pub name: String,
     /// Its length, in bytes.
     pub bytes: u64,
 }
 
-/// Why a place for backups did not do what it was asked.
+/// Why a store operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
     /// No object has this name.
-    #[error("there is no object {name:?} where the backups are")]
+    #[error("there is no object {name:?} in the backup location")]
     NotFound {
         /// The name.
         name: String,
     },
-    /// A directory's disk.
+    /// The disk of a directory store failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A place of another kind.
+    /// Another kind of store failed.
     #[error("{operation} of {name:?} failed: {message}")]
     Other {
-        /// What was asked.
+        /// The operation that failed.
         operation: &'static str,
-        /// Of which object, or of which beginning of names.
+        /// The object's name, or the prefix of a listing.
         name: String,
-        /// What the place says.
+        /// The store's error message.
         message: String,
     },
 }
 
-/// A place for backups. One writer at a time writes under one beginning of names; any number read.
+/// An object store for backups. Each prefix has one writer at a time and any number of readers.
 pub trait BackupStore: Send + Sync {
-    /// Begins an object, which is seen once [`ObjectWriter::finish`] has returned; it then replaces one of that name.
+    /// Starts writing an object. [`ObjectWriter::finish`] publishes it, replacing any object of the same name.
     fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError>;
 
-    /// Puts a small object, whole; it replaces one of that name. Durable when this returns.
+    /// Creates or replaces a small object. Durable on return.
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError>;
 
-    /// Reads up to `length` bytes from `offset` on; fewer only at the end of the object.
+    /// Reads `length` bytes at `offset`. Returns fewer only at the end of the object.
     fn read(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError>;
 
-    /// The objects whose names begin so, sorted by name.
+    /// Lists the objects whose names start with `prefix`, sorted by name.
     fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError>;
 
-    /// Removes an object, and what an unfinished one of that name left; none is fine. Durable when this returns.
+    /// Deletes an object, if it exists, and any unfinished write of it. Durable on return.
     fn delete(&self, name: &str) -> Result<(), StoreError>;
 }
 
-/// An object that is being written. Dropped before it is finished, it is never seen.
+/// An object being written. If it is dropped unfinished, it never becomes visible.
 pub trait ObjectWriter: Send {
-    /// Adds bytes behind those written so far.
+    /// Appends bytes.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError>;
 
-    /// Shows it under its name. Durable when this returns.
+    /// Publishes the object. Durable on return.
     fn finish(self: Box<Self>) -> Result<(), StoreError>;
+}
+
+const PARTIAL: &str = "partial";
+/// The size of one write, which a journal sync may have to wait for. A disk that wrote 2.3 GB/s in pieces of 1 MiB
+/// wrote 1.6 GB/s at this size, with a much shorter wait. Tiny in tests, so that their parts have several pieces.
+const PIECE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 256 << 10 };
+const _: () = assert!((PIECE_BYTES as u64).is_multiple_of(BLOCK_BYTES), "only whole blocks bypass the page cache");
+
+/// A backup store in a directory.
+///
+/// An object is written as `NAME.partial`, synced and renamed; then its folder is synced. A crash leaves the new object
+/// if the rename is durable, and otherwise the previous state. Listings omit partial files. The next write or deletion
+/// of the object removes them.
+///
+/// A folder is made durable before its first object is written, and is removed with its last object. An empty folder
+/// left by a crash is ignored.
+#[derive(Clone)]
+pub struct DirectoryStore {
+    disk: Arc<dyn Disk>,
+    root: PathBuf,
+}
+
+impl DirectoryStore {
+    /// Opens the store in `root`. The first backup creates the directory.
+    #[must_use]
+    pub fn new(disk: Arc<dyn Disk>, root: &Path) -> Self {
+        Self { disk, root: root.to_path_buf() }
+    }
+
+    fn path_of(&self, name: &str) -> PathBuf {
+        name.split('/').fold(self.root.clone(), |path, part| path.join(part))
+    }
+
+    /// Lists a directory. Returns `None` if `path` is missing or is not a directory.
+    fn names(&self, path: &Path) -> Result<Option<Vec<String>>, StoreError> {
+        match self.disk.list_dir(path) {
+            Ok(names) => Ok(Some(names)),
+            Err(StorageError::Io { kind: ErrorKind::NotFound | ErrorKind::NotADirectory, .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, StoreError> {
+        match self.disk.open(&self.path_of(name), OpenMode::Read) {
+            Err(StorageError::Io { kind: ErrorKind::NotFound, .. }) => {
+                Err(StoreError::NotFound { name: name.to_owned() })
+            }
+            opened => Ok(opened?),
+        }
+    }
+
+    fn list_in(&self, path: &Path, within: &str, found: &mut Vec<ObjectInfo>) -> Result<(), StoreError> {
+        for entry in self.names(path)?.into_iter().flatten().filter(|entry| !belongs_to_file_system(entry)) {
+            let (target, name) = (path.join(&entry), format!("{within}{entry}"));
+            if self.names(&target)?.is_some() {
+                self.list_in(&target, &format!("{name}/"), found)?;
+            } else if target.extension().is_none_or(|extension| extension != PARTIAL) {
+                let bytes = self.open(&name)?.len()?;
+                found.push(ObjectInfo { name, bytes });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl BackupStore for DirectoryStore {
+    fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError> {
+        let target = self.path_of(name);
+        let folder = target.parent().expect("objects are inside the root");
+        create_dir_durable(&*self.disk, folder)?;
+        let partial = target.with_added_extension(PARTIAL);
+        if self.disk.exists(&partial)? {
+            self.disk.remove_file(&partial)?;
+        }
+        let file = self.disk.open(&partial, OpenMode::CreateNew)?;
+        Ok(Box::new(FileWriter {
+            disk: self.disk.clone(),
+            background: WriteBehind::new(file.clone()),
+            file,
+            partial,
+            target,
+            piece: Vec::new(),
+            offset: 0,
+            finished: false,
+        }))
+    }
+
+    fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
+        let mut writer = self.create(name)?;
+        writer.write(bytes)?;
+        writer.finish()
+    }
+
+    fn read(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError> {
+        let mut buffer = vec![0; length];
+        let got = self.open(name)?.read_at(&mut buffer, offset)?;
+        buffer.truncate(got);
+        Ok(buffer)
+    }
+
+    fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
+        let mut found = Vec::new();
+        match prefix.rsplit_once('/') {
+            Some((folder, _)) => self.list_in(&self.path_of(folder), &format!("{folder}/"), &mut found)?,
+            None => self.list_in(&self.root, "", &mut found)?,
+        }
+        found.retain(|object| object.name.starts_with(prefix));
+        found.sort();
+        Ok(found)
+    }
+
+    fn delete(&self, name: &str) -> Result<(), StoreError> {
+        let target = self.path_of(name);
+        let folder = target.parent().expect("objects are inside the root");
+        for path in [target.with_added_extension(PARTIAL), target.clone()] {
+            if self.disk.exists(&path)? {
+                self.disk.remove_file(&path)?;
+            }
+        }
+        let Some(left) = self.names(folder)? else { return Ok(()) };
+        self.disk.sync_dir(folder)?;
+        if left.iter().all(|name| name.ends_with(".partial")) && folder != self.root {
+            self.disk.remove_dir_all(folder)?;
+            self.disk.sync_dir(folder.parent().expect("folders are inside the root"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Parts are large and will not be read soon, and the node keeps syncing its journal meanwhile. So they bypass the page
+/// cache: a background thread writes one piece while the caller fills the next. `finish` writes the rest and syncs.
+struct FileWriter {
+    disk: Arc<dyn Disk>,
+    file: Arc<dyn DiskFile>,
+    background: WriteBehind,
+    partial: PathBuf,
+    target: PathBuf,
+    /// The incomplete last piece.
+    piece: Vec<u8>,
+    /// Its offset in the file.
+    offset: u64,
+    finished: bool,
+}
+
+impl ObjectWriter for FileWriter {
+    fn write(&mut self, mut bytes: &[u8]) -> Result<(), StoreError> {
+        while !bytes.is_empty() {
+            let (now, later) = bytes.split_at(bytes.len().min(PIECE_BYTES - self.piece.len()));
+            self.piece.extend_from_slice(now);
+            bytes = later;
+            if self.piece.len() == PIECE_BYTES {
+                let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE_BYTES));
+                self.background.write(piece.into(), self.offset)?;
+                self.offset += PIECE_BYTES as u64;
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<(), StoreError> {
+        self.background.wait()?;
+        let blocks = self.piece.len() - self.piece.len() % BLOCK_BYTES as usize;
+        let (blocks, rest) = self.piece.split_at(blocks);
+        if !blocks.is_empty() {
+            self.file.write_past_cache(blocks, self.offset)?;
+        }
+        if !rest.is_empty() {
+            self.file.write_at(&[IoSlice::new(rest)], self.offset + blocks.len() as u64)?;
+        }
+        self.file.sync_data()?;
+        self.finished = true;
+        self.disk.rename(&self.partial, &self.target)?;
+        self.disk.sync_dir(self.target.parent().expect("objects are inside the root"))?;
+        Ok(())
+    }
+}
+
+impl Drop for FileWriter {
+    fn drop(&mut self) {
+        // A write error no longer matters: an unfinished file is removed.
+        let _ = self.background.wait();
+        if !self.finished
+            && let Err(error) = self.disk.remove_file(&self.partial)
+        {
+            tracing::warn!(%error, "cannot remove a partial backup object; the next write of that object removes it");
+        }
+    }
 }

@@ -1,46 +1,68 @@
-//! The next backup of a place: an increment where the chain and the journal allow it, else a full one, and why.
+//! Writes full and incremental backups of a running engine.
+//!
+//! A full backup stores the engine's seed stream ([`crate::replica::seed`]). An increment stores only frames. Both
+//! pass through one [`BackupWriter`], which splits its input into chunks and parts.
+//!
+//! The steps, and the effect of a crash:
+//! 1. Write `progress`. Until the manifest exists, the folder counts as an interrupted backup.
+//! 2. Write the parts in order. After each part that holds only pages, update `progress` with the parts and the next
+//!    page. After a crash, a part that `progress` does not list is written again.
+//! 3. For a full backup, close the previous chain with an increment up to the end of this backup. That increment's id
+//!    sorts before this backup's, so after a crash this backup is still the newest and resumes. Doing this before
+//!    step 5 ensures that no crash leaves a gap between the chains.
+//! 4. Delete surplus parts of earlier attempts.
+//! 5. Write the manifest. The backup now exists. After an earlier crash, it resumes and chooses a new end.
+//! 6. Delete `progress`. If a crash leaves it next to the manifest, it is ignored.
+//!
+//! Memory holds one raw chunk, one compressed chunk, the source's read-ahead and the store's write buffer: a few MiB,
+//! or three times the largest frame.
 
-use calamus_disk::ids::LogIndex;
+use std::collections::BTreeSet;
+
+use calamus_disk::ids::{LogIndex, Timeline};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::Backups;
 use super::catalog::{Backup, Catalog, Chain};
+use super::chunk::{self, ChunkKind, PageBuffer, RawChunk, part_header};
 use super::error::BackupError;
-use super::growing::Growing;
 use super::id::BackupId;
-use super::interrupted::Interrupted;
-use super::manifest::{BackupKind, Manifest};
+use super::manifest::{BackupKind, Manifest, Membership, Parent, PartInfo, Position, ResumePoint};
 use super::progress::{Meter, OnProgress, Stage};
+use super::store::{ObjectWriter, StoreError};
 use crate::engine::{Engine, Pin, PinError};
-use crate::replica::seed::SeedError;
+use crate::journal::frame::Frame;
+use crate::replica::seed::{SeedChunk, SeedError, SeedSource, StateTracker};
+use crate::tree::page::PAGE_BYTES;
 
-/// The newest backup of a chain, and a pin on the journal after it.
-pub(super) type ChainEnd<'c> = (&'c Backup, Pin);
+/// The newest backup of a chain with a pin on the journal after it, or the reason why no increment can follow.
+type ChainEnd<'c> = Result<(&'c Backup, Pin), WhyFull>;
 
-/// Why a backup was a full one.
+/// Why a backup is full rather than incremental.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum WhyFull {
-    /// A full one was asked for.
+    /// The caller requested a full backup.
     Asked,
-    /// There was none.
+    /// There is no usable chain to continue.
     First,
-    /// The increments of the chain take more than half of what its full backup takes.
+    /// The chain's increments exceed half the size of its full backup.
     ChainIsLong {
-        /// What they take, in bytes.
+        /// The stored size of the increments.
         increment_bytes: u64,
-        /// What the full one takes.
+        /// The stored size of the full backup.
         full_bytes: u64,
     },
-    /// The journal begins behind the end of the newest backup.
+    /// The frames after the newest backup have been purged.
     JournalPurged {
         /// The first frame that was needed.
         from: LogIndex,
-        /// The first frame that there is.
+        /// The oldest frame in the journal.
         oldest: LogIndex,
     },
-    /// What the newest backup ends with is not in this node's journal: it is behind, or has another history.
+    /// This node's journal lacks the last entry of the newest backup: the node lags, or has a different history.
     NotInJournal {
-        /// The entry that the newest backup ends with.
+        /// The last entry of the newest backup.
         index: LogIndex,
     },
 }
@@ -63,61 +85,63 @@ impl std::fmt::Display for WhyFull {
     }
 }
 
-/// What was done.
+/// The result of a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct BackupReport {
     /// The new backup; `None` if nothing was committed since the newest one.
     pub backup: Option<Manifest>,
-    /// Why it is a full one, if it is.
+    /// The reason for a full backup; `None` for an increment.
     pub full_because: Option<WhyFull>,
-    /// Whether it went on where an interrupted one was.
+    /// Whether it resumed an interrupted backup.
     pub resumed: bool,
-    /// Why an interrupted one was not gone on with, if there was one.
+    /// Why an interrupted backup could not resume, if there was one.
     pub begun_anew_because: Option<String>,
 }
 
-impl BackupReport {
-    fn increment(backup: Option<Manifest>) -> Self {
-        Self { backup, full_because: None, resumed: false, begun_anew_because: None }
-    }
-}
-
 impl Backups {
-    /// Makes a full backup, while the node goes on. Goes on with the newest one that was interrupted, where it can.
+    /// Takes a full backup of a running engine. Resumes the newest interrupted full backup if possible.
     ///
-    /// If the journal reaches back to the newest chain, that chain gets a last increment, which ends where the full backup
-    /// ends. So the points between the two can be restored.
+    /// If the journal reaches back to the newest chain, that chain gets a last increment up to the end of the full
+    /// backup. This keeps the points between the two chains restorable.
     ///
     /// # Errors
-    /// [`BackupError::Stopped`] when `on_progress` says so; those of the node and of the place.
+    /// [`BackupError::Stopped`] if `on_progress` cancels the backup. Also fails if the node or the store does.
     pub fn full(&self, engine: &Engine, on_progress: OnProgress<'_>) -> Result<BackupReport, BackupError> {
-        let catalog = self.list_for(engine)?;
-        self.full_because(engine, &catalog, WhyFull::Asked, on_progress)
+        self.write_full(engine, &self.list_for(engine)?, WhyFull::Asked, on_progress)
     }
 
-    /// Makes an increment of the newest chain: the frames from its end to what is applied and durable here. Where there is
-    /// no chain, or it is long, or the journal does not reach back, it makes a full backup, and the report says why.
+    /// Extends the newest chain to the last frame that is applied and durable on this node.
+    ///
+    /// Takes a full backup instead if there is no chain, the chain is long, or the journal does not reach back to it.
+    /// The report gives the reason.
     ///
     /// # Errors
-    /// As [`Self::full`].
+    /// See [`Self::full`].
     pub fn incremental(&self, engine: &Engine, on_progress: OnProgress<'_>) -> Result<BackupReport, BackupError> {
         let catalog = self.list_for(engine)?;
-        match self.next_increment(engine, &catalog)? {
-            Err(why) => self.full_because(engine, &catalog, why, on_progress),
-            Ok((parent, pin)) => {
-                let parent = self.seal(parent)?;
-                let written = self.write_increment(engine, &catalog, &parent, &pin, on_progress)?;
-                Ok(BackupReport::increment(written))
-            }
+        let (parent, pin) = match self.next_parent(engine, &catalog)? {
+            Ok((parent, pin)) => (self.seal(parent)?, pin),
+            Err(why) => return self.write_full(engine, &catalog, why, on_progress),
+        };
+        let as_of_micros = self.clock.wall_micros();
+        let (from, until) = (parent.manifest.end.next_index(), engine.stays_until());
+        let mut backup = None;
+        if from < until {
+            let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
+            meter.add_total(engine.journal_bytes_from(from));
+            let mut writer = BackupWriter::after(self, engine, &parent, &self.new_id(&catalog))?;
+            writer.copy_frames(engine, until, &pin, &mut meter)?;
+            self.publish(backup.insert(writer.manifest(as_of_micros)))?;
         }
+        Ok(BackupReport { backup, full_because: None, resumed: false, begun_anew_because: None })
     }
 
-    /// What there is; refused if it is of another database or cluster.
+    /// Lists the backups. Fails if they belong to another database or cluster.
     pub(super) fn list_for(&self, engine: &Engine) -> Result<Catalog, BackupError> {
         let catalog = self.list()?;
         let (database, cluster) = (engine.database_id(), engine.identity().cluster_id);
-        for manifest in catalog.chains.iter().flat_map(|chain| &chain.backups).map(|backup| &backup.manifest) {
+        for manifest in catalog.manifests() {
             if manifest.database_id() != database {
                 return Err(BackupError::OtherDatabase { expected: database, found: manifest.database_id() });
             }
@@ -128,63 +152,68 @@ impl Backups {
         Ok(catalog)
     }
 
-    fn full_because(
+    fn write_full(
         &self,
         engine: &Engine,
         catalog: &Catalog,
         why: WhyFull,
         on_progress: OnProgress<'_>,
     ) -> Result<BackupReport, BackupError> {
-        let mut report =
-            BackupReport { backup: None, full_because: Some(why), resumed: false, begun_anew_because: None };
-        let previous = self.chain_end(engine, catalog)?.ok();
-        if let Some(known) = self.newest_interrupted(engine, catalog)? {
-            let id = known.id.clone();
-            match self.resume_full(engine, known, previous.as_ref(), &mut *on_progress) {
-                Ok(manifest) => return Ok(BackupReport { backup: Some(manifest), resumed: true, ..report }),
-                Err(BackupError::Seed(SeedError::CannotResume(what))) => {
-                    report.begun_anew_because = Some(format!("backup {id} was interrupted, and cannot go on: {what}"));
+        let previous = self.chain_end(engine, catalog)?;
+        let (mut resumable, mut begun_anew_because) = (None, None);
+        if let Some(point) = self.newest_interrupted(engine, catalog)? {
+            match engine.resume_seed_source(point.resume(), self.options.hold_bytes) {
+                Ok(source) => resumable = Some((point, source)),
+                Err(SeedError::CannotResume(why)) => {
+                    begun_anew_because = Some(format!("backup {} was interrupted and cannot resume: {why}", point.id));
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
         }
-        let (wall, draw) = (self.surroundings.wall_micros(), self.surroundings.draw());
-        let id = BackupId::of_full(wall, draw, catalog.newest_id().as_ref());
-        report.backup = Some(self.write_full(engine, id, previous.as_ref(), on_progress)?);
-        Ok(report)
+        let resumed = resumable.is_some();
+        let (point, source) = match resumable {
+            Some(resumable) => resumable,
+            None => {
+                let id = BackupId::of_full(self.clock.wall_micros(), self.clock.draw(), catalog.newest_id().as_ref());
+                let source = engine.seed_source(self.options.hold_bytes)?;
+                (ResumePoint::new(engine, &id, BackupKind::Full, source.checkpoint(), source.page_count()), source)
+            }
+        };
+        let mut source = source.until_applied();
+        let mut writer = BackupWriter::begin(self, point, None)?;
+        let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
+        meter.add_total(page_bytes(source.page_count()) + engine.journal_bytes_from(writer.saved));
+        let manifest = writer.copy_stream(&mut source, &mut meter)?;
+        if let Ok(previous) = &previous {
+            self.close_chain(engine, previous, &manifest, &mut meter)?;
+        }
+        self.publish(&manifest)?;
+        Ok(BackupReport { backup: Some(manifest), full_because: Some(why), resumed, begun_anew_because })
     }
 
-    /// The newest full backup that was interrupted, if it is newer than every backup that is there, and of this database.
-    fn newest_interrupted(&self, engine: &Engine, catalog: &Catalog) -> Result<Option<Interrupted>, BackupError> {
-        let newest =
-            catalog.chains.iter().flat_map(|chain| &chain.backups).map(|backup| backup.manifest.backup_id()).max();
+    /// The newest interrupted full backup of this cluster, if it is newer than every complete backup.
+    fn newest_interrupted(&self, engine: &Engine, catalog: &Catalog) -> Result<Option<ResumePoint>, BackupError> {
+        let newest = catalog.manifests().map(Manifest::backup_id).max();
         let unfinished = catalog.leftovers.iter().rev().filter(|leftover| !leftover.expired);
         for leftover in unfinished.take_while(|leftover| Some(&leftover.id) > newest.as_ref()) {
-            let known = Interrupted::read(&*self.store, &leftover.id)?;
-            let ours = |known: &Interrupted| {
-                known.kind == BackupKind::Full
-                    && known.database_id == engine.database_id().0
-                    && known.cluster_id == engine.identity().cluster_id.0
-                    && known.timeline == engine.timeline().0
-            };
-            if let Some(known) = known.filter(ours) {
-                return Ok(Some(known));
+            if let Some(point) = ResumePoint::read(&*self.store, &leftover.id)?
+                && point.kind == BackupKind::Full
+                && point.database_id == engine.database_id().0
+                && point.cluster_id == engine.identity().cluster_id.0
+                && point.timeline == engine.timeline().0
+            {
+                return Ok(Some(point));
             }
         }
         Ok(None)
     }
 
     pub(super) fn new_id(&self, catalog: &Catalog) -> BackupId {
-        let (wall, draw) = (self.surroundings.wall_micros(), self.surroundings.draw());
-        BackupId::new(wall, draw, catalog.newest_id().as_ref())
+        BackupId::new(self.clock.wall_micros(), self.clock.draw(), catalog.newest_id().as_ref())
     }
 
-    /// The newest backup, with the journal behind it pinned, or why no increment can follow it.
-    pub(super) fn next_increment<'c>(
-        &self,
-        engine: &Engine,
-        catalog: &'c Catalog,
-    ) -> Result<Result<ChainEnd<'c>, WhyFull>, BackupError> {
+    /// Finds the parent of the next increment, and pins the journal after it.
+    pub(super) fn next_parent<'c>(&self, engine: &Engine, catalog: &'c Catalog) -> Result<ChainEnd<'c>, BackupError> {
         if let Some(chain) = open_chain(catalog).filter(|chain| chain.is_long()) {
             let (increment_bytes, full_bytes) = (chain.increment_bytes(), chain.full().stored_bytes);
             return Ok(Err(WhyFull::ChainIsLong { increment_bytes, full_bytes }));
@@ -192,12 +221,8 @@ impl Backups {
         self.chain_end(engine, catalog)
     }
 
-    /// As [`Self::next_increment`], however long the chain is.
-    fn chain_end<'c>(
-        &self,
-        engine: &Engine,
-        catalog: &'c Catalog,
-    ) -> Result<Result<ChainEnd<'c>, WhyFull>, BackupError> {
+    /// Like [`Self::next_parent`], but ignores the length of the chain.
+    fn chain_end<'c>(&self, engine: &Engine, catalog: &'c Catalog) -> Result<ChainEnd<'c>, BackupError> {
         let Some(chain) = open_chain(catalog) else { return Ok(Err(WhyFull::First)) };
         let end = &chain.newest().manifest.end;
         let pin = match engine.pin("backup", end.next_index(), self.options.hold_bytes) {
@@ -205,44 +230,21 @@ impl Backups {
             Err(PinError::Purged { from, oldest, .. }) => return Ok(Err(WhyFull::JournalPurged { from, oldest })),
             Err(error) => return Err(error.into()),
         };
-        let there = end.log_id().map(|log_id| (log_id, end.chain));
-        let here = there.map(|(log_id, _)| engine.log_id(log_id.index).zip(engine.chain_at(log_id.index)));
-        match (there, here) {
-            (Some(there), Some(here)) if here != Some(there) => Ok(Err(WhyFull::NotInJournal { index: there.0.index })),
-            _ => Ok(Ok((chain.newest(), pin))),
+        if let Some(last) = end.log_id()
+            && engine.log_id(last.index).zip(engine.chain_at(last.index)) != Some((last, end.chain))
+        {
+            return Ok(Err(WhyFull::NotInJournal { index: last.index }));
         }
+        Ok(Ok((chain.newest(), pin)))
     }
 
-    fn write_increment(
-        &self,
-        engine: &Engine,
-        catalog: &Catalog,
-        parent: &Backup,
-        pin: &Pin,
-        on_progress: OnProgress<'_>,
-    ) -> Result<Option<Manifest>, BackupError> {
-        let as_of_micros = self.surroundings.wall_micros();
-        let (next, until) = (parent.manifest.end.next_index(), engine.stays_until());
-        if until <= next {
-            return Ok(None);
-        }
-        let id = self.new_id(catalog);
-        let total = engine.journal_bytes_from(next);
-        let mut meter = Meter::new(&*self.surroundings, self.options.bytes_per_second, total, on_progress);
-        let mut growing = Growing::begin(self, parent, id)?;
-        self.copy_frames(engine, &mut growing, until, pin, &mut meter)?;
-        let manifest = growing.manifest(as_of_micros, true);
-        self.finish(&growing.id, &manifest)?;
-        Ok(Some(manifest))
-    }
-
-    /// Adds a last increment to the chain before `full`, up to where `full` ends.
+    /// Step 3: extends the previous chain to the end of `full`.
     ///
-    /// If this node has lost the frames, the gap stays and is logged: the full backup matters more.
+    /// If this node has lost those frames, the gap is only logged, because the full backup matters more.
     pub(super) fn close_chain(
         &self,
         engine: &Engine,
-        (parent, pin): &ChainEnd<'_>,
+        (parent, pin): &(&Backup, Pin),
         full: &Manifest,
         meter: &mut Meter<'_>,
     ) -> Result<(), BackupError> {
@@ -251,60 +253,256 @@ impl Backups {
         }
         let parent = self.seal(parent)?;
         let (from, until) = (parent.manifest.end.next_index(), full.end.next_index());
-        meter.more(engine.journal_bytes_from(from).saturating_sub(engine.journal_bytes_from(until)));
-        let id = full.backup_id().before(self.surroundings.draw(), &parent.manifest.backup_id());
-        let mut growing = Growing::begin(self, &parent, id.clone())?;
-        match self.copy_frames(engine, &mut growing, until, pin, meter) {
-            Ok(()) => self.finish(&id, &growing.manifest(full.as_of_micros, true)),
+        meter.add_total(engine.journal_bytes_from(from).saturating_sub(engine.journal_bytes_from(until)));
+        let id = full.backup_id().before(self.clock.draw(), &parent.manifest.backup_id());
+        let mut writer = BackupWriter::after(self, engine, &parent, &id)?;
+        match writer.copy_frames(engine, until, pin, meter) {
+            Ok(()) => self.publish(&writer.manifest(full.as_of_micros)),
             Err(error @ (BackupError::Pin(_) | BackupError::Storage(_))) => {
                 tracing::warn!(%error, "the points between the previous backup and this full one cannot be restored");
-                drop(growing);
+                drop(writer);
                 Ok(self.remove(&id)?)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Copies the frames below `until` into complete parts.
-    fn copy_frames(
-        &self,
-        engine: &Engine,
-        growing: &mut Growing<'_>,
-        until: LogIndex,
-        pin: &Pin,
-        meter: &mut Meter<'_>,
-    ) -> Result<(), BackupError> {
-        while growing.track.next_index() < until {
-            pin.check()?;
-            let from = growing.track.next_index();
-            let read = engine.read_frames(from, until, self.options.chunk_bytes);
-            // A purge may have come between the look at the pin and the journal.
-            let frames = read.or_else(|error| pin.check().map_err(BackupError::from).and(Err(error.into())))?;
-            assert!(!frames.is_empty(), "the journal is pinned from frame {from} on");
-            for frame in frames {
-                growing.push(&frame)?;
-                meter.moved(Stage::Frames, frame.frame_bytes() as u64)?;
-            }
-            pin.advance(growing.saved)?;
+    /// Steps 4 to 6.
+    fn publish(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        let id = manifest.backup_id();
+        let parts = (1..=manifest.parts.len()).map(|number| id.part_name(number));
+        let keep: BTreeSet<String> = parts.chain([id.manifest_name(), id.progress_name()]).collect();
+        for object in self.store.list(&format!("{id}/"))?.into_iter().filter(|object| !keep.contains(&object.name)) {
+            self.store.delete(&object.name)?;
         }
-        growing.end_part()
+        self.store.put(&id.manifest_name(), &manifest.encode())?;
+        Ok(self.store.delete(&id.progress_name())?)
     }
 
-    /// The backup as one that nothing is added to any more: only then may another name it by its hash.
+    /// Makes a growing backup final, so that an increment can refer to its manifest by hash.
     pub(super) fn seal(&self, backup: &Backup) -> Result<Backup, BackupError> {
         if backup.manifest.sealed {
             return Ok(backup.clone());
         }
         let manifest = Manifest { sealed: true, ..backup.manifest.clone() };
-        self.finish(&manifest.backup_id(), &manifest)?;
-        let manifest_hash = xxhash_rust::xxh3::xxh3_128(&manifest.encode());
-        Ok(Backup { manifest, manifest_hash })
+        self.publish(&manifest)?;
+        Ok(Backup { manifest_hash: xxh3_128(&manifest.encode()), manifest })
     }
 }
 
-/// The newest chain, unless something newer cannot be relied on: that may have been its next increment.
+/// The newest chain, unless a newer backup is damaged: that backup may have been the chain's next increment.
 fn open_chain(catalog: &Catalog) -> Option<&Chain> {
     let chain = catalog.chains.last()?;
     let newest = chain.newest().manifest.backup_id();
     catalog.problems.iter().all(|problem| problem.id < newest).then_some(chain)
+}
+
+fn page_bytes(pages: u32) -> u64 {
+    u64::from(pages) * PAGE_BYTES as u64
+}
+
+/// Writes the parts of one backup.
+pub(super) struct BackupWriter<'w> {
+    backups: &'w Backups,
+    pub(super) id: BackupId,
+    parent: Option<Parent>,
+    /// The start of the backup, and the output so far.
+    point: ResumePoint,
+    /// The first frame that is not in a complete part.
+    pub(super) saved: LogIndex,
+    tracker: StateTracker,
+    pages: PageBuffer,
+    frames: RawChunk,
+    part: Option<OpenPart>,
+}
+
+impl<'w> BackupWriter<'w> {
+    /// Step 1: starts or resumes a backup at `point`.
+    fn begin(backups: &'w Backups, point: ResumePoint, parent: Option<Parent>) -> Result<Self, BackupError> {
+        let id = BackupId::parse(&point.id).expect("the id was generated, or checked when it was read");
+        point.put(&*backups.store, &id)?;
+        let tracker = StateTracker { state: point.start_state(), timeline: Timeline(point.timeline) };
+        let (pages, frames) = (PageBuffer::default(), RawChunk::default());
+        Ok(Self { backups, id, parent, point, saved: tracker.next_index(), tracker, pages, frames, part: None })
+    }
+
+    /// Starts an increment. [`Backups::list_for`] has checked that `parent` is a backup of this cluster.
+    pub(super) fn after(
+        backups: &'w Backups,
+        engine: &Engine,
+        parent: &Backup,
+        id: &BackupId,
+    ) -> Result<Self, BackupError> {
+        assert!(parent.manifest.sealed, "a manifest that is referred to by hash must not change");
+        let point = ResumePoint::new(engine, id, BackupKind::Incremental, &parent.manifest.end_state(), 0);
+        Self::begin(backups, point, Some(Parent { id: parent.manifest.id.clone(), manifest: parent.manifest_hash }))
+    }
+
+    /// Step 2 of a full backup: stores the rest of a seed stream.
+    fn copy_stream(&mut self, source: &mut SeedSource, meter: &mut Meter<'_>) -> Result<Manifest, BackupError> {
+        let chunk_bytes = self.backups.options.chunk_bytes;
+        let (mut as_of_micros, mut counted_bytes) = (0, 0);
+        loop {
+            // Read the clock before the source chooses the last frame.
+            let now_micros = self.backups.clock.wall_micros();
+            let Some(chunk) = source.next(chunk_bytes)? else { return Ok(self.manifest(as_of_micros)) };
+            match chunk {
+                SeedChunk::Manifest(_) => {}
+                SeedChunk::Pages { first, bytes, .. } => {
+                    let (offset, length) = (page_bytes(first.0), bytes.len() as u64);
+                    meter.skip(offset - counted_bytes);
+                    counted_bytes = offset + length;
+                    self.point.pages += length / PAGE_BYTES as u64;
+                    self.pages.push(first, bytes);
+                    if self.pages.bytes() >= chunk_bytes {
+                        self.flush_pages(source)?;
+                    }
+                    meter.moved(Stage::Pages, length)?;
+                }
+                SeedChunk::PagesDone { .. } => {
+                    meter.skip(page_bytes(self.point.page_count) - counted_bytes);
+                    as_of_micros = now_micros;
+                    self.flush_pages(source)?;
+                }
+                SeedChunk::Frames(frames) => self.push_frames(frames, meter)?,
+                SeedChunk::Done { .. } => self.flush()?,
+            }
+        }
+    }
+
+    /// Step 2 of an increment: stores the frames below `until`.
+    fn copy_frames(
+        &mut self,
+        engine: &Engine,
+        until: LogIndex,
+        pin: &Pin,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), BackupError> {
+        while self.tracker.next_index() < until {
+            pin.check()?;
+            let from = self.tracker.next_index();
+            let read = engine.read_frames(from, until, self.backups.options.chunk_bytes);
+            // The journal may have been purged since the pin was checked.
+            let frames = read.or_else(|error| pin.check().map_err(BackupError::from).and(Err(error.into())))?;
+            assert!(!frames.is_empty(), "the journal is pinned from frame {from} on");
+            self.push_frames(frames, meter)?;
+            pin.advance(self.saved)?;
+        }
+        Ok(self.flush()?)
+    }
+
+    fn push_frames(&mut self, frames: Vec<Frame>, meter: &mut Meter<'_>) -> Result<(), BackupError> {
+        for frame in frames {
+            self.push_frame(&frame)?;
+            meter.moved(Stage::Frames, frame.frame_bytes() as u64)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the next frame. Returns whether it completed a part.
+    pub(super) fn push_frame(&mut self, frame: &Frame) -> Result<bool, StoreError> {
+        // The journal has already checked the frame, so a mismatch is a bug rather than damage.
+        self.tracker.accept(frame).unwrap_or_else(|what| panic!("the journal is out of order: {what}"));
+        self.frames.push_frame(frame);
+        Ok(self.frames.len() >= self.backups.options.chunk_bytes && self.flush_frames()?)
+    }
+
+    /// Writes all buffered frames and completes the part.
+    pub(super) fn flush(&mut self) -> Result<(), StoreError> {
+        if !self.frames.is_empty() {
+            self.flush_frames()?;
+        }
+        self.finish_part()
+    }
+
+    fn flush_frames(&mut self) -> Result<bool, StoreError> {
+        let raw = std::mem::take(&mut self.frames);
+        self.write_chunk(ChunkKind::Frames, raw)
+    }
+
+    fn flush_pages(&mut self, source: &SeedSource) -> Result<(), BackupError> {
+        let Some(end) = self.pages.end() else { return Ok(()) };
+        let raw = self.pages.take();
+        if self.write_chunk(ChunkKind::Pages, raw)? {
+            // The target is read after the pages, so no stored page is newer than it.
+            self.point.target = source.target()?.map(|log_id| (log_id.term.0, log_id.index.0));
+            self.point.next_page = end.0;
+            self.point.put(&*self.backups.store, &self.id)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the chunk completed a part.
+    fn write_chunk(&mut self, kind: ChunkKind, raw: RawChunk) -> Result<bool, StoreError> {
+        self.point.raw_bytes += raw.len() as u64;
+        let bytes = chunk::encode(kind, raw, self.backups.options.compress);
+        if self.part.is_none() {
+            let number = self.point.parts.len() + 1;
+            let object = self.backups.store.create(&self.id.part_name(number))?;
+            self.part.insert(OpenPart { object, hash: Xxh3::new(), bytes: 0 }).write(&part_header(&self.id, number))?;
+        }
+        let part = self.part.as_mut().expect("opened above");
+        part.write(&bytes)?;
+        let complete = part.bytes >= self.backups.options.part_bytes;
+        if complete {
+            self.finish_part()?;
+        }
+        Ok(complete)
+    }
+
+    fn finish_part(&mut self) -> Result<(), StoreError> {
+        let Some(part) = self.part.take() else { return Ok(()) };
+        part.object.finish()?;
+        self.point.parts.push(PartInfo { bytes: part.bytes, hash: part.hash.digest128() });
+        self.saved = self.tracker.next_index();
+        Ok(())
+    }
+
+    /// The size of the complete parts.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.point.parts.iter().map(|part| part.bytes).sum()
+    }
+
+    /// The sealed manifest of the output so far.
+    ///
+    /// # Panics
+    /// If frames have not been flushed.
+    pub(super) fn manifest(&self, as_of_micros: u64) -> Manifest {
+        assert_eq!(self.saved, self.tracker.next_index(), "a manifest covers only complete parts");
+        Manifest {
+            format: self.point.format,
+            id: self.point.id.clone(),
+            kind: self.point.kind,
+            sealed: true,
+            parent: self.parent.clone(),
+            database_id: self.point.database_id,
+            cluster_id: self.point.cluster_id,
+            timeline: self.point.timeline,
+            start: self.point.start,
+            end: Position::of(&self.tracker.state),
+            membership: Membership::of(&self.tracker.state),
+            as_of_micros,
+            page_count: self.point.page_count,
+            pages: self.point.pages,
+            frames: self.saved.0 - self.point.start.next_index().0,
+            raw_bytes: self.point.raw_bytes,
+            stored_bytes: self.stored_bytes(),
+            parts: self.point.parts.clone(),
+        }
+    }
+}
+
+struct OpenPart {
+    object: Box<dyn ObjectWriter>,
+    hash: Xxh3,
+    bytes: u64,
+}
+
+impl OpenPart {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+        self.object.write(bytes)?;
+        self.hash.update(bytes);
+        self.bytes += bytes.len() as u64;
+        Ok(())
+    }
 }

@@ -1,199 +1,229 @@
-//! The restored state: pages into a new data file, frames over them, and all of it compared with what it should be.
+//! Builds a new generation in the destination of a restore, verifies it, and switches to it.
+//!
+//! | `node.meta` | `restoring` | other files | replace | action |
+//! | --- | --- | --- | --- | --- |
+//! | no | no | none, `lock`, or those of a new file system | any | build |
+//! | no | yes | any | any | remove the output of the interrupted restore, then build |
+//! | no | no | some | no | reject |
+//! | no | no | some | yes | build after the highest generation; keep existing files until the switch |
+//! | yes | any | any | no | reject: the directory holds a database |
+//! | yes | any | any | yes | build after the highest generation; keep the old one until the switch |
+//!
+//! `restoring` is an empty marker file that is durable before the build starts. It marks generations without a
+//! `node.meta` as disposable. It is ignored if `node.meta` exists.
+//!
+//! # Crash safety
+//!
+//! After the new generation is verified, the switch has three steps:
+//! 1. Replace the vote if it is unreadable or has a lower term than the new log. If the old database starts again after
+//!    a crash, the higher term breaks none of its promises.
+//! 2. Replace `node.meta` by one rename. This is the commit point of the restore.
+//! 3. Remove the old generations and the marker. After a crash, the next start cleans up.
+//!
+//! A generation that was built but not switched in is removed by the next restore or the next start.
 
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use calamus_disk::ids::{PageNumber, TxnId};
-use calamus_disk::{OpenMode, WriteBehind};
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Generation, LogId, PageNumber, Term};
+use calamus_disk::{Disk, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
 
-use super::RestoreOptions;
-use super::place::Place;
-use crate::backup::catalog::Backup;
-use crate::backup::error::{ChainError, RestoreError};
-use crate::backup::reader::{Input, Piece};
-use crate::backup::manifest::{BackupKind, Manifest, Membership, Position};
-use crate::backup::output::manifest_name;
+use crate::backup::error::RestoreError;
 use crate::backup::progress::{Meter, Stage};
-use crate::backup::store::BackupStore;
-use crate::backup::track::Track;
-use crate::engine::Paths;
+use crate::backup::reader::{ReplayItem, ReplaySink};
 use crate::engine::recovery::in_place::PutError;
 use crate::engine::recovery::replay::BlindReplay;
-use crate::journal::frame::Frame;
-use crate::store::{AppliedState, DataFile, NewPages, NoProof, carried, digest_of_file, offset_of};
-use crate::tree::page::PAGE_BYTES;
+use crate::engine::{
+    Engine, EngineOptions, OpenError, Paths, VOTE_SLOT_BYTES, Vote, read_meta, remove_other_generations, take_lock,
+};
+use crate::journal::LogEnd;
+use crate::replica::seed::StateTracker;
+use crate::store::meta::{NodeMeta, SLOT_BYTES};
+use crate::store::slots::SlotFile;
+use crate::store::{DataFile, NewPages, NoProof, carried, digest_of_file, offset_of};
 use crate::tree::page::superblock::Superblock;
 
-/// A state that was restored and verified.
-pub(super) struct Built {
-    /// The state.
-    pub(super) state: AppliedState,
+const MARKER: &str = "restoring";
+
+/// A locked directory with a new generation. Dropping it before the switch removes that generation.
+pub(super) struct Destination<'d> {
+    pub(super) disk: &'d Arc<dyn Disk>,
+    pub(super) directory: &'d Path,
+    pub(super) options: &'d EngineOptions,
+    pub(super) generation: Generation,
+    /// The new generation's directory.
+    pub(super) home: PathBuf,
+    pub(super) lock: Arc<dyn Send + Sync>,
+    /// The directory's existing vote, if it is readable.
+    vote: Option<Vote>,
+    switched: bool,
 }
 
-/// Builds the state after transaction `until`, or at the end, in the new generation.
-pub(super) fn build(
-    store: &Arc<dyn BackupStore>,
-    members: &[&Backup],
-    until: Option<TxnId>,
-    options: &RestoreOptions,
-    place: &Place,
-    meter: &mut Meter<'_>,
-) -> Result<Built, RestoreError> {
-    let path = Paths::data(&place.home);
-    let full = &members[0].manifest;
-    let file = place.disk.open(&path, OpenMode::CreateNew)?;
-    file.set_len(u64::from(full.page_count) * PAGE_BYTES as u64)?;
-    let data = DataFile::open(&*place.disk, &path, OpenMode::Write, options.engine.map_bytes)?;
-    let start = AppliedState { membership: full.start_membership(), ..full.start.state() };
-    let mut building = Building {
-        pages: NewPages::new(WriteBehind::new(file), full.page_count),
-        replay: BlindReplay::new(&data),
-        track: Track::new(start, full.timeline()),
-        until,
-        options,
-    };
-    for backup in members {
-        if building.member(store, &backup.manifest, meter)? {
-            break;
+impl<'d> Destination<'d> {
+    /// Locks the directory and creates an empty generation, by the table above.
+    pub(super) fn prepare(
+        disk: &'d Arc<dyn Disk>,
+        directory: &'d Path,
+        replace: bool,
+        options: &'d EngineOptions,
+    ) -> Result<Self, RestoreError> {
+        ensure_empty(&**disk, directory, replace)?;
+        create_dir_durable(&**disk, directory)?;
+        let lock = take_lock(&**disk, directory).map_err(lock_error)?;
+        // Another process may have used the directory before the lock was taken.
+        ensure_empty(&**disk, directory, replace)?;
+        let has_meta = Engine::exists(&**disk, directory)?;
+        let mark = directory.join(MARKER);
+        if !has_meta && disk.exists(&mark)? {
+            remove_other_generations(&**disk, directory, Generation(u64::MAX))?;
+        }
+        if let (true, Ok(meta)) = (has_meta, read_meta(&**disk, directory)) {
+            remove_other_generations(&**disk, directory, meta.generation)?;
+        }
+        if !disk.exists(&mark)? {
+            disk.open(&mark, OpenMode::CreateNew)?.sync_data()?;
+        }
+        disk.sync_dir(directory)?;
+        // A vote counts only if it is readable and the directory has a `node.meta`.
+        let read = || SlotFile::read(&**disk, &Paths::vote(directory), VOTE_SLOT_BYTES).ok();
+        let vote = has_meta.then(read).flatten().and_then(|bytes| Vote::decode(&bytes).ok().flatten());
+        let highest = Paths::highest_generation(&**disk, directory)?;
+        let generation = highest.map_or(Generation(1), Generation::next);
+        let home = Paths::generation(directory, generation);
+        disk.create_dir_all(&home)?;
+        Ok(Self { disk, directory, options, generation, home, lock, vote, switched: false })
+    }
+
+    /// Writes the pages and records of `source` into the data file, syncs it, and returns its superblock.
+    ///
+    /// Creates the file with `page_count` pages. With `None`, the file already exists and `source` yields only records.
+    pub(super) fn build(
+        &self,
+        page_count: Option<u32>,
+        source: impl FnOnce(ReplaySink<'_>) -> Result<(), RestoreError>,
+    ) -> Result<Superblock, RestoreError> {
+        let path = Paths::data(&self.home);
+        let mut pages = None;
+        if let Some(page_count) = page_count {
+            let file = self.disk.open(&path, OpenMode::CreateNew)?;
+            file.set_len(offset_of(PageNumber(page_count)))?;
+            pages = Some(NewPages::new(WriteBehind::new(file), page_count));
+        }
+        // The replay reads the file, so all pages must be written before the first record.
+        let end_pages = |pages: &mut Option<NewPages<_>>| pages.take().map_or(Ok(()), |mut pages| pages.end());
+        let data = DataFile::open(&**self.disk, &path, OpenMode::Write, self.options.map_bytes)?;
+        let mut replay = BlindReplay::new(&data);
+        source(&mut |item| match item {
+            ReplayItem::Pages(first, bytes) => {
+                pages.as_mut().expect("pages precede records").take(first, bytes).map_err(PutError::Storage)
+            }
+            ReplayItem::Record(record, frame) => {
+                end_pages(&mut pages).map_err(PutError::Storage)?;
+                replay.put(record, frame.payload().bytes(), &self.options.fail_points)
+            }
+        })?;
+        end_pages(&mut pages)?;
+        replay.flush()?;
+        let page = data.read_unverified(PageNumber(0))?.ok_or_else(|| differs("it has no page 0"))?;
+        let superblock = Superblock::decode(&page).map_err(differs)?;
+        data.set_page_count(superblock.page_count)?;
+        data.sync()?;
+        Ok(superblock)
+    }
+
+    /// Verifies every page checksum, and compares the superblock and the digest with the expected state.
+    pub(super) fn verify(
+        &self,
+        superblock: &Superblock,
+        expected: &StateTracker,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), RestoreError> {
+        let (txn_id, digest) = (expected.state.txn_id, expected.state.digest);
+        if superblock.timeline != expected.timeline {
+            return Err(differs("page 0 belongs to a different timeline than the frames"));
+        }
+        if superblock.txn_id != txn_id {
+            return Err(differs(format!("page 0 is at txn {}, but the frames end at txn {txn_id}", superblock.txn_id)));
+        }
+        // Read through a new handle, not one that wrote the file.
+        let file = self.disk.open(&Paths::data(&self.home), OpenMode::Read)?;
+        meter.add_total(offset_of(PageNumber(superblock.page_count)));
+        let mut report =
+            |bytes| meter.moved(Stage::Verify, bytes).map_or(ControlFlow::Break(()), ControlFlow::Continue);
+        match digest_of_file(&*file, superblock.page_count, &carried, &mut report) {
+            Ok(found) if found == digest => Ok(()),
+            Ok(found) => Err(differs(format!("its digest is {found}, but txn {txn_id} had digest {digest}"))),
+            Err(NoProof::Storage(error)) => Err(error.into()),
+            Err(NoProof::Damaged(what)) => Err(differs(what)),
+            Err(NoProof::Stopped) => Err(RestoreError::Stopped),
         }
     }
-    building.replay.flush()?;
-    let state = building.track.state.clone();
-    drop(building);
-    let page = data.read_unverified(PageNumber(0))?.ok_or_else(|| differs("it has no page 0"))?;
-    let superblock = Superblock::decode(&page).map_err(differs)?;
-    data.set_page_count(superblock.page_count)?;
-    data.sync()?;
-    drop(data);
-    verify(place, full, &superblock, &state, meter)?;
-    Ok(Built { state })
+
+    /// The id of a new entry after `end`. It has the highest term of the log and the vote, and at least term 1.
+    pub(super) fn next_log_id(&self, end: LogEnd) -> LogId {
+        let highest = self.vote.map(|vote| vote.term).max(end.previous.map(|last| last.term));
+        LogId { term: highest.unwrap_or_default().max(Term(1)), index: end.next_index() }
+    }
+
+    /// Makes the new generation current, in the three steps above.
+    pub(super) fn switch(mut self, meta: &NodeMeta) -> Result<(), RestoreError> {
+        let disk = &**self.disk;
+        disk.sync_dir(&self.home)?;
+        disk.sync_dir(self.directory)?;
+        let term = meta.checkpoint.log_id.expect("the timeline has its first record").term;
+        if self.vote.is_none_or(|vote| vote.term < term) {
+            let vote = Vote { term, node: Some(meta.identity.raft_id), committed: false };
+            SlotFile::replace(disk, &Paths::vote(self.directory), VOTE_SLOT_BYTES, &vote.encode())?;
+        }
+        // Even if the next write fails, `node.meta` may refer to the new generation, so it must be kept.
+        self.switched = true;
+        SlotFile::replace(disk, &Paths::meta(self.directory), SLOT_BYTES, &meta.encode())?;
+        let clear = || -> Result<(), StorageError> {
+            remove_other_generations(disk, self.directory, meta.generation)?;
+            disk.remove_file(&self.directory.join(MARKER))?;
+            disk.sync_dir(self.directory)
+        };
+        if let Err(error) = clear() {
+            tracing::warn!(%error, "cannot remove the replaced files; the next start removes them");
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Destination<'_> {
+    fn drop(&mut self) {
+        if !self.switched
+            && let Err(error) = self.disk.remove_dir_all(&self.home)
+        {
+            tracing::warn!(%error, "cannot remove an unfinished restore; the next restore or start removes it");
+        }
+    }
 }
 
 pub(super) fn differs(what: impl Into<String>) -> RestoreError {
     RestoreError::Differs(what.into())
 }
 
-struct Building<'b> {
-    pages: NewPages<WriteBehind>,
-    replay: BlindReplay<'b>,
-    track: Track,
-    until: Option<TxnId>,
-    options: &'b RestoreOptions,
-}
-
-impl Building<'_> {
-    /// Reads one backup. Returns whether the point was met in it.
-    fn member(
-        &mut self,
-        store: &Arc<dyn BackupStore>,
-        manifest: &Manifest,
-        meter: &mut Meter<'_>,
-    ) -> Result<bool, RestoreError> {
-        let mut input = Input::new(store, manifest)?;
-        let mut frames_began = false;
-        while let Some((piece, stored)) = input.next()? {
-            let bad = |what: String| ChainError::damaged(manifest_name(&manifest.backup_id()), what);
-            match piece {
-                Piece::Pages(runs) => {
-                    if manifest.kind != BackupKind::Full || frames_began {
-                        return Err(bad("pages stand behind frames, or in an increment".into()).into());
-                    }
-                    for (first, bytes) in runs {
-                        self.pages.check(first, &bytes).map_err(bad)?;
-                        self.pages.take(first, bytes)?;
-                    }
-                    meter.moved(Stage::Pages, stored)?;
-                }
-                Piece::Frames(frames) => {
-                    if !frames_began {
-                        self.pages.end()?;
-                        frames_began = true;
-                    }
-                    for frame in &frames {
-                        if self.frame(manifest, frame)? {
-                            return Ok(true);
-                        }
-                    }
-                    meter.moved(Stage::Frames, stored)?;
-                }
-            }
-        }
-        self.pages.end()?;
-        let state = &self.track.state;
-        let pages = if manifest.kind == BackupKind::Full { self.pages.count() } else { 0 };
-        let found = (Position::of(state), Membership::of(state), pages);
-        if found != (manifest.end, manifest.membership.clone(), manifest.pages) {
-            let what = format!("its pages and frames lead to {:?}, and not to where it ends", state.log_id);
-            return Err(ChainError::damaged(manifest_name(&manifest.backup_id()), what).into());
-        }
-        Ok(false)
-    }
-
-    /// Replays one frame. Returns whether it is behind the point; then it was not.
-    fn frame(&mut self, manifest: &Manifest, frame: &Frame) -> Result<bool, RestoreError> {
-        let before = self.track.state.clone();
-        let taken = self.track.take(frame);
-        let taken = taken.map_err(|what| ChainError::damaged(manifest_name(&manifest.backup_id()), what))?;
-        let Some(record) = taken else { return Ok(false) };
-        if self.until.is_some_and(|until| record.header.last_txn > until) {
-            // Over the pages of a full backup, all of its frames are needed.
-            assert_eq!(manifest.kind, BackupKind::Incremental, "the plan has a full backup that ends by the point");
-            self.track.state = before;
-            return Ok(true);
-        }
-        let put = self.replay.put(&record, frame.payload().bytes(), &self.options.engine.fail_points);
-        put.map_err(|error| match error {
-            PutError::Storage(error) => RestoreError::from(error),
-            PutError::Record(error) => {
-                let what = format!("frame {}: {error}", frame.log_id());
-                ChainError::damaged(manifest_name(&manifest.backup_id()), what).into()
-            }
-        })?;
-        Ok(false)
+pub(super) fn lock_error(error: OpenError) -> RestoreError {
+    match error {
+        OpenError::Locked(directory) => RestoreError::Locked(directory),
+        error => error.into(),
     }
 }
 
-/// Compares page 0 with what the backup says, and every page with its checksum and the digest.
-fn verify(
-    place: &Place,
-    full: &Manifest,
-    superblock: &Superblock,
-    state: &AppliedState,
-    meter: &mut Meter<'_>,
-) -> Result<(), RestoreError> {
-    if superblock.database_id != full.database_id() || superblock.timeline != full.timeline() {
-        return Err(differs("page 0 is of another database or timeline than the backup says"));
-    }
-    if superblock.txn_id != state.txn_id {
-        return Err(differs(format!(
-            "page 0 is of txn {}, and the frames end with {}",
-            superblock.txn_id, state.txn_id
-        )));
-    }
-    prove(place, superblock.page_count, state, meter)
-}
-
-/// Compares every page with its checksum, and all of them with the digest of the state: [`crate::store`]'s proof.
-pub(super) fn prove(
-    place: &Place,
-    page_count: u32,
-    state: &AppliedState,
-    meter: &mut Meter<'_>,
-) -> Result<(), RestoreError> {
-    // Opened anew: no handle that wrote it reads it.
-    let file = place.disk.open(&Paths::data(&place.home), OpenMode::Read)?;
-    meter.more(offset_of(PageNumber(page_count)));
-    let mut seen = |bytes| match meter.moved(Stage::Verify, bytes) {
-        Ok(()) => ControlFlow::Continue(()),
-        Err(_) => ControlFlow::Break(()),
-    };
-    let digest = digest_of_file(&*file, page_count, &carried, &mut seen).map_err(|error| match error {
-        NoProof::Storage(error) => error.into(),
-        NoProof::Damaged(what) => differs(what),
-        NoProof::Stopped => RestoreError::Stopped,
-    })?;
-    if digest == state.digest {
+/// Rejects a directory that is not empty, unless `replace` is set.
+fn ensure_empty(disk: &dyn Disk, directory: &Path, replace: bool) -> Result<(), RestoreError> {
+    if replace || !disk.exists(directory)? {
         return Ok(());
     }
-    Err(differs(format!("its digest is {digest}, and that of txn {} was {}", state.txn_id, state.digest)))
+    let mut found = disk.list_dir(directory)?;
+    found.retain(|name| !belongs_to_file_system(name) && name != "lock");
+    let has = |wanted: &str| found.iter().any(|name| name == wanted);
+    if found.is_empty() || (has(MARKER) && !has("node.meta")) {
+        return Ok(());
+    }
+    let found = found.into_iter().rfind(|name| name != MARKER).unwrap_or_default();
+    Err(RestoreError::NotEmpty { directory: directory.to_path_buf(), found })
 }

@@ -1,115 +1,126 @@
-//! The first record of the new timeline: see [`super`].
+//! Starts the new timeline of a restored database (decision 0012).
+//!
+//! The database keeps its id, but gets a new cluster id, raft id and timeline. Its log continues after the restored
+//! entries, so no index has two meanings within one history:
+//!
+//! ```text
+//! ... L    the last restored entry                  in no journal
+//!     M    the membership: this node alone          only in `node.meta`; omitted for an embedded database
+//!     F    the first record of the new timeline     the journal's first frame; already in the data file
+//! ```
+//!
+//! - F sets the timeline in page 0, and records the parent timeline and the fork point in the tree `$timelines`. Like
+//!   any record of another timeline, F is void on the state before it. So no other node can reach the new state by
+//!   replay, including the nodes of the old cluster.
+//! - The journal starts after M, as if all earlier frames had been purged. A node that joins with an empty log is
+//!   therefore seeded with pages, and never gets a log whose base state it lacks.
+//! - The consensus layer finds a non-empty log with this node as the only member, so no bootstrap is needed. M and F
+//!   have the highest term of the restored log and the directory's vote. A lower vote is raised to that term.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{LogId, LogIndex, Timeline};
+use calamus_disk::ids::{ClusterId, RaftId, Timeline, TxnId};
 use serde::{Deserialize, Serialize};
 
-use super::RestoreError;
-use super::build::Built;
-use super::place::Place;
+use super::NewNode;
+use super::build::Destination;
+use crate::backup::error::RestoreError;
+use crate::backup::progress::Clock;
 use crate::engine::checkpoint::write_pages;
-use crate::engine::{EngineOptions, Paths, open_store};
+use crate::engine::{Engine, Paths, open_store};
 use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::journal::{Journal, LogEnd};
-use crate::store::meta::NodeIdentity;
-use crate::store::meta::NodeMeta;
-use crate::store::{AppliedState, Counters, Store};
-use crate::txn::Batch;
+use crate::replica::seed::{StateTracker, append_checked};
+use crate::store::meta::{NodeIdentity, NodeMeta};
+use crate::store::{AppliedState, Store};
+use crate::tree::btree::ReadError;
+use crate::txn::{Batch, Staged};
 
-/// The tree that has an entry for each restore that led to a database: under the txn id of the fork's record, big endian.
-pub(super) const TREE: &str = "$timelines";
+/// Has one entry for each restore in the database's history. The key is the big-endian txn id of the record F.
+const TREE: &str = "$timelines";
 
-/// An entry of the tree, as JSON.
+/// A value in the tree, stored as JSON.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Fork {
-    pub(super) timeline: u64,
-    pub(super) forked_from: u64,
-    /// The last entry of the timeline before that was restored; nothing if that was before the first.
+struct Fork {
+    timeline: u64,
+    forked_from: u64,
+    /// The term and index of the last restored entry; `None` if the log was empty.
     term: Option<u64>,
     index: Option<u64>,
-    pub(super) txn_id: u64,
+    txn_id: u64,
     digest: String,
     chain: String,
     wall_time_micros: u64,
     restored_at_micros: u64,
 }
 
-/// What the restored database becomes.
-pub(super) struct New<'n> {
-    pub(super) identity: &'n NodeIdentity,
-    pub(super) membership: Option<Bytes>,
-    pub(super) forked_from: Timeline,
-    pub(super) timeline: Timeline,
-    pub(super) wall_micros: u64,
-    pub(super) options: &'n EngineOptions,
-}
-
-/// A generation with the new timeline, durable, and the `node.meta` that would name it.
-pub(super) struct Forked {
-    pub(super) meta: NodeMeta,
-}
-
-/// Makes the journal, and the first record of the new timeline, in it and in the data file.
-pub(super) fn fork(place: &Place, built: &Built, new: &New<'_>) -> Result<Forked, RestoreError> {
-    let before = alone(place, &built.state, new);
-    let journal_options = new.options.journal;
-    let start = LogEnd { previous: before.log_id, chain: before.chain };
-    Journal::create(place.disk.clone(), &Paths::journal(&place.home), start, journal_options)?.close();
-    let mut meta = NodeMeta {
-        generation: place.generation,
-        identity: new.identity.clone(),
-        checkpoint: before.clone(),
-        target: before,
-        purged: None,
-        segment_bytes: journal_options.segment_bytes,
+/// Creates the journal, and durably writes F to it and to the data file.
+///
+/// Returns the `node.meta` to switch to, and the new timeline.
+pub(super) fn fork(
+    destination: &Destination<'_>,
+    restored: &StateTracker,
+    node: NewNode<'_>,
+    clock: &dyn Clock,
+    wall_micros: u64,
+) -> Result<(NodeMeta, Timeline), RestoreError> {
+    let Destination { disk, directory, options, generation, .. } = *destination;
+    let identity = NodeIdentity {
+        cluster_id: ClusterId(clock.draw()),
+        raft_id: RaftId(clock.draw() as u64),
+        name: node.name.to_owned(),
+        listen: node.listen.to_owned(),
+        advertise: node.advertise.to_owned(),
     };
-    let (disk, directory) = (&place.disk, &place.directory);
-    let counters = Arc::new(Counters::default());
-    let opened = open_store(disk, directory, &meta, new.options, counters, place.lock.clone())?;
-    let store = Arc::new(opened.store);
-    let applied = commit_fork(&store, place, built, new)?;
+    // Every JSON parser reads 53 bits exactly. Timeline 1 is that of a new database.
+    let timeline = Timeline((clock.draw() as u64 >> 11).max(2));
+    let frame_after = |end: LogEnd, kind, payload| {
+        // This node is the whole cluster, so all earlier entries are committed.
+        Frame::encode(kind, destination.next_log_id(end), end.previous.map(|last| last.index), end.chain, payload)
+    };
+
+    let mut state = AppliedState { membership: None, ..restored.state.clone() };
+    if let Some(membership) = node.membership.map(|encode| encode(&identity)) {
+        let frame = frame_after(state.log_end(), FrameKind::Membership, Payload::new(membership.clone()));
+        (state.log_id, state.chain) = (Some(frame.log_id()), frame.chain());
+        state.membership = Some((frame.log_id(), membership));
+    }
+    let (start, segment_bytes) = (state.log_end(), options.journal.segment_bytes);
+    Journal::create(disk.clone(), &Paths::journal(&destination.home), start, options.journal)?.close();
+    let meta = NodeMeta { generation, identity, checkpoint: state.clone(), target: state, purged: None, segment_bytes };
+    let store = Arc::new(open_store(disk, directory, &meta, options, Arc::default(), destination.lock.clone())?.store);
+
+    let staged = stage_fork(&store, restored, timeline, wall_micros)?;
+    let frame = frame_after(start, FrameKind::Record, staged.payload);
+    append_checked(&store.journal, vec![frame.clone()])?;
+    store.apply(&frame)?;
     let view = store.readers.newest();
-    write_pages(&store, applied.txn_id, view.superblock.page_count, &new.options.fail_points, &|_| Ok(()))?;
+    write_pages(&store, view.applied.txn_id, view.superblock.page_count, &options.fail_points, &|_| Ok(()))?;
     store.journal.close();
-    meta.checkpoint = applied.clone();
-    meta.target = applied;
-    Ok(Forked { meta })
+    Ok((NodeMeta { checkpoint: view.applied.clone(), target: view.applied.clone(), ..meta }, timeline))
 }
 
-/// The restored state, with this node as the only member: the frame M, which stands in no journal.
-fn alone(place: &Place, restored: &AppliedState, new: &New<'_>) -> AppliedState {
-    let Some(membership) = &new.membership else {
-        return AppliedState { membership: None, ..restored.clone() };
-    };
-    let last = restored.log_id;
-    let index = last.map_or(LogIndex(0), |last| last.index.next());
-    let log_id = LogId { term: place.term(last.map(|last| last.term)), index };
-    let payload = Payload::new(membership.clone());
-    let commit = last.map(|last| last.index);
-    let frame = Frame::encode(FrameKind::Membership, log_id, commit, restored.chain, payload);
-    let membership = Some((log_id, membership.clone()));
-    AppliedState { log_id: Some(log_id), chain: frame.chain(), membership, ..restored.clone() }
-}
-
-/// Makes the record F, and appends and applies it.
-fn commit_fork(store: &Arc<Store>, place: &Place, built: &Built, new: &New<'_>) -> Result<AppliedState, RestoreError> {
+/// Stages the record F.
+fn stage_fork(
+    store: &Arc<Store>,
+    restored: &StateTracker,
+    timeline: Timeline,
+    wall_micros: u64,
+) -> Result<Staged, RestoreError> {
     let mut batch = Batch::begin(store.clone())?;
-    batch.begin_timeline(new.timeline);
+    batch.begin_timeline(timeline);
     let txn_id = batch.begin_txn();
-    let restored = &built.state;
     let fork = Fork {
-        timeline: new.timeline.0,
-        forked_from: new.forked_from.0,
-        term: restored.log_id.map(|log_id| log_id.term.0),
-        index: restored.log_id.map(|log_id| log_id.index.0),
-        txn_id: restored.txn_id.0,
-        digest: restored.digest.to_string(),
-        chain: format!("{:016x}", restored.chain),
-        wall_time_micros: restored.wall_time_micros,
-        restored_at_micros: new.wall_micros,
+        timeline: timeline.0,
+        forked_from: restored.timeline.0,
+        term: restored.state.log_id.map(|log_id| log_id.term.0),
+        index: restored.state.log_id.map(|log_id| log_id.index.0),
+        txn_id: restored.state.txn_id.0,
+        digest: restored.state.digest.to_string(),
+        chain: format!("{:016x}", restored.state.chain),
+        wall_time_micros: restored.state.wall_time_micros,
+        restored_at_micros: wall_micros,
     };
     if !batch.tree_exists(TREE)? {
         batch.create_tree(TREE)?;
@@ -117,20 +128,76 @@ fn commit_fork(store: &Arc<Store>, place: &Place, built: &Built, new: &New<'_>) 
     let value = serde_json::to_vec(&fork).expect("strings and numbers are always JSON");
     batch.put(TREE, &txn_id.0.to_be_bytes(), &value)?;
     batch.commit_txn();
-    let staged = batch.seal(new.wall_micros)?.expect("it puts an entry");
-    let last = store.journal.last();
-    let index = last.map_or(LogIndex(0), |last| last.index.next());
-    let log_id = LogId { term: place.term(last.map(|last| last.term)), index };
-    // It is committed because this node alone is the cluster, and has it.
-    let commit = last.map(|last| last.index);
-    let frame = Frame::encode(FrameKind::Record, log_id, commit, store.journal.last_chain(), staged.payload);
-    let (done, synced) = mpsc::channel();
-    let done = move |outcome| {
-        // Somebody listens just below.
-        let _ = done.send(outcome);
-    };
-    store.journal.append(vec![frame.clone()], Box::new(done))?;
-    synced.recv().unwrap_or_else(|_| Err(StorageError::Poisoned("the journal was closed".into())))?;
-    store.apply(&frame)?;
-    Ok(store.readers.newest().applied.clone())
+    Ok(batch.seal(wall_micros)?.expect("the batch is not empty"))
+}
+
+/// A restore in the history of a database.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ForkPoint {
+    /// The timeline that the restore started.
+    pub timeline: Timeline,
+    /// The parent timeline.
+    pub forked_from: Timeline,
+    /// The last transaction that both timelines share.
+    pub txn_id: TxnId,
+}
+
+impl Engine {
+    /// The restores in this database's history, oldest first.
+    ///
+    /// # Errors
+    /// If the tree `$timelines` cannot be read.
+    pub fn forks(&self) -> Result<Vec<ForkPoint>, ReadError> {
+        let snapshot = self.read();
+        let mut forks = Vec::new();
+        let Some(mut cursor) = snapshot.cursor(TREE)? else { return Ok(forks) };
+        let mut at_entry = cursor.first()?;
+        while at_entry {
+            let fork: Fork = serde_json::from_slice(&cursor.value().to_vec()?).map_err(|error| {
+                let what = format!("invalid entry in the tree {TREE}: {error}");
+                StorageError::corrupted(&self.core.directory, 0, what)
+            })?;
+            forks.push(ForkPoint {
+                timeline: Timeline(fork.timeline),
+                forked_from: Timeline(fork.forked_from),
+                txn_id: TxnId(fork.txn_id),
+            });
+            at_entry = cursor.next()?;
+        }
+        Ok(forks)
+    }
+
+    /// The last transaction that this database shares with `timeline`; `None` if that timeline is not an ancestor. A
+    /// reader that has seen no later transaction of `timeline` can continue on this database.
+    ///
+    /// # Errors
+    /// See [`Self::forks`].
+    pub fn forked_from(&self, timeline: Timeline) -> Result<Option<TxnId>, ReadError> {
+        Ok(shared(&self.forks()?, timeline))
+    }
+}
+
+/// The last transaction that a database with these forks shares with an ancestor timeline.
+fn shared(forks: &[ForkPoint], ancestor: Timeline) -> Option<TxnId> {
+    let from = forks.iter().position(|fork| fork.forked_from == ancestor)?;
+    // A later restore may have gone back to an earlier transaction.
+    forks[from..].iter().map(|fork| fork.txn_id).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_is_shared_up_to_the_fork_point() {
+        let fork = |forked_from, timeline, txn_id| ForkPoint {
+            timeline: Timeline(timeline),
+            forked_from: Timeline(forked_from),
+            txn_id: TxnId(txn_id),
+        };
+        let forks = [fork(1, 20, 50), fork(20, 30, 90)];
+        let shared = |timeline| shared(&forks, Timeline(timeline)).map(|txn_id| txn_id.0);
+        assert_eq!([1, 20, 30, 4].map(shared), [Some(50), Some(90), None, None]);
+    }
 }

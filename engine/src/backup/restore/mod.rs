@@ -1,143 +1,127 @@
-//! A new database from a chain of backups: as of its end, of a txn id or of a time.
+//! The three uses of a chain of backups: restoring a database, verifying the chain, and seeding a replica.
 //!
-//! # What it becomes
-//!
-//! The restored database has the old one's id, and is otherwise nobody that anybody has met: a new cluster id, a new raft id,
-//! a new timeline. Its log goes on where the restored state's ends, so that no index means two things on one history:
-//!
-//! ```text
-//! ... L    the last restored entry                  in no journal
-//!     M    the membership: this node alone          in no journal; `node.meta` has it. Only where there is a consensus
-//!     F    the first record of the new timeline     the journal's first frame; already in the data file
-//! ```
-//!
-//! - F says which timeline it comes from and where it forked, as an entry of the tree `$timelines`; it sets the timeline in
-//!   page 0. On the state before it, it is void, as any record of another timeline is. So nobody but this directory ever
-//!   has the state behind it by replaying, and nothing of the old cluster can lead there.
-//! - The journal begins behind M, as if all before had been purged: a node that joins with an empty log gets pages, never a
-//!   log that begins with a state that it does not have.
-//! - The consensus finds a log that is not empty and whose membership is itself: it is bootstrapped already. M and F are of
-//!   the highest term that the restored log or the directory's vote has seen, and so is the vote, if it was lower.
-//!
-//! # What a crash leaves
-//!
-//! The new generation is built beside whatever stands in the directory, and is verified there. Then, in this order:
-//! 1. the vote, where it is of a lower term than the new log, or cannot be read: for the old database, should it be started
-//!    once more, a higher term is no promise taken back;
-//! 2. `node.meta`, by one rename: before it the directory is what it was, behind it the restored database;
-//! 3. the old generations go, and the mark that a restore is under way. What a crash leaves of them, the next start removes.
-//!
-//! What was built and not switched in is removed by the next restore, or by the next start of the node: `place.rs` has the table.
+//! A restore selects backups (`plan.rs`), replays them into a new generation (`build.rs`), starts a new timeline
+//! (`fork.rs`) and switches to the new generation. `survivor.rs` does the same with a node's own files as the source.
+//! Verification is the same replay with the output discarded.
 
 mod build;
-mod fork;
-mod lineage;
-mod moment;
-mod place;
-pub(super) mod plan;
-mod survivor;
+pub(super) mod fork;
+mod plan;
+pub(super) mod survivor;
 
-pub use self::survivor::{RecoverReport, SurvivorReport, examine, recover};
-
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-pub use lineage::ForkPoint;
-
 use calamus_disk::Disk;
-use calamus_disk::ids::{ClusterId, RaftId, Timeline, TxnId};
+use calamus_disk::ids::{ClusterId, DatabaseId, PageNumber, Timeline, TxnId};
 
+use self::build::Destination;
 use super::Backups;
-use super::error::RestoreError;
+use super::catalog::{Backup, BackupProblem, Chain};
+use super::error::{ChainError, RestoreError};
 use super::id::BackupId;
-use super::manifest::Position;
-use super::progress::{Meter, OnProgress, Stopped};
-use super::surroundings::Surroundings;
+use super::manifest::{BackupKind, Position};
+use super::progress::{Meter, OnProgress};
+use super::reader::{ChunkContent, read_chunks, replay, start_of};
+use crate::care::check_directory;
 use crate::engine::EngineOptions;
+use crate::replica::seed::{SeedChunk, SeedManifest, SeedResume};
 use crate::store::AppliedState;
 use crate::store::meta::NodeIdentity;
+use crate::tree::page::PAGE_BYTES;
 
-impl From<Stopped> for RestoreError {
-    fn from(_: Stopped) -> Self {
-        Self::Stopped
-    }
-}
-
-/// A new timeline: small enough for every reader of JSON, and not one that a database begins with.
-fn draw_timeline(surroundings: &dyn Surroundings) -> Timeline {
-    Timeline((surroundings.draw() as u64 >> 11).max(2))
-}
-
-/// Which state is restored.
+/// The state to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum RestorePoint {
-    /// The newest that the backups have.
+    /// The newest state in the backups.
     #[default]
     End,
-    /// The end of the last frame without a transaction above this one.
+    /// The state after the last frame that has no transaction later than this one.
     Txn(TxnId),
-    /// The end of the last frame that was made at this moment or before, in microseconds since 1970.
+    /// The state after the last frame written at or before this time, in microseconds since 1970.
     Time(u64),
 }
 
-/// What is restored, and how.
+/// The options of [`Backups::restore`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
-    /// Which state.
+    /// The state to restore.
     pub point: RestorePoint,
-    /// From this backup and those that it needs, whatever else there is. Else from the newest chain that has the point.
+    /// Use only this backup and its ancestors. By default, the newest chain that covers `point` is used.
     pub upto: Option<BackupId>,
-    /// Replaces what stands in the directory, once the new state was verified.
+    /// Replace the database in the directory, after the restored state has been verified.
     pub replace: bool,
-    /// The new directory's.
+    /// The engine options for the restored directory.
     pub engine: EngineOptions,
 }
 
-/// Who the restored node is. Cluster id and raft id are drawn.
+/// The identity of the restored node. Its cluster id and raft id are random.
 #[derive(Clone, Copy)]
 pub struct NewNode<'n> {
-    /// What the operator calls it.
+    /// The node's name.
     pub name: &'n str,
-    /// Where it listens: HOST:PORT.
+    /// The listen address, as HOST:PORT.
     pub listen: &'n str,
-    /// Where others reach it: HOST:PORT.
+    /// The advertised address, as HOST:PORT.
     pub advertise: &'n str,
-    /// The membership of a cluster that is this node alone, as its consensus writes it; `None` where there is none.
+    /// Encodes a membership that consists of this node alone; `None` for an embedded database.
     pub membership: Option<&'n dyn Fn(&NodeIdentity) -> Bytes>,
 }
 
-/// What was restored.
+/// The result of [`Backups::restore`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RestoreReport {
-    /// Who the node is.
+    /// The identity of the restored node.
     pub identity: NodeIdentity,
     /// The backups that were read.
     pub backups: Vec<BackupId>,
     /// The state of the old cluster that was restored and verified.
     pub restored: Position,
-    /// The timeline that it is of.
+    /// The timeline of that state.
     pub forked_from: Timeline,
     /// The new timeline.
     pub timeline: Timeline,
-    /// The state of the new database: the restored one, and the first record of its timeline.
+    /// The state of the new database, after the first record of its timeline.
     pub applied: AppliedState,
-    /// For [`RestorePoint::Time`]: transactions after which the search saw the time go back. A clock was wrong before or after
-    /// each of them, so moments near them are uncertain.
+    /// For [`RestorePoint::Time`]: the transactions after which the recorded time jumps back. A clock was wrong around
+    /// each of them, so nearby times are uncertain.
     pub clock_set_back_after: Vec<TxnId>,
 }
 
+/// The result of [`Backups::verify`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct VerifyReport {
+    /// The number of intact backups.
+    pub backups: u64,
+    /// Their stored size.
+    pub stored_bytes: u64,
+    /// The problems found. A chain is not read past its first problem.
+    pub problems: Vec<BackupProblem>,
+}
+
+impl VerifyReport {
+    /// Whether no problem was found.
+    #[must_use]
+    pub fn is_sound(&self) -> bool {
+        self.problems.is_empty()
+    }
+}
+
+/// Receives the chunks of a seed stream. It stops the stream by returning [`ControlFlow::Break`].
+pub type OnPiece<'p> = &'p mut dyn FnMut(SeedChunk) -> ControlFlow<()>;
+
 impl Backups {
-    /// Restores into `directory`, which is made if need be.
+    /// Restores a database into `directory`, which is created if necessary.
     ///
     /// # Errors
-    /// When the backups cannot be relied on, or do not have the point; when something stands in the directory and is not to
-    /// be replaced; when the restored state is not the one that was backed up; those of the disk. The directory is then what
-    /// it was.
+    /// If the backups are damaged or do not cover the point, the directory is not empty and `replace` is off, the
+    /// restored state fails verification, or the disk fails. The directory is then unchanged.
     pub fn restore(
         &self,
         disk: &Arc<dyn Disk>,
@@ -148,50 +132,184 @@ impl Backups {
     ) -> Result<RestoreReport, RestoreError> {
         let catalog = self.list()?;
         let upto = options.upto.as_ref();
-        let mut meter = Meter::new(&*self.surroundings, None, 0, on_progress);
+        let mut meter = Meter::new(&*self.clock, None, on_progress);
         let (until, clock_set_back_after) = match options.point {
             RestorePoint::End => (None, Vec::new()),
             RestorePoint::Txn(txn_id) => (Some(txn_id), Vec::new()),
             RestorePoint::Time(micros) => {
-                let (txn_id, set_back) = self.txn_at(&catalog, upto, micros, &mut meter)?;
+                let (txn_id, set_back) = plan::txn_at(&*self.store, &catalog, upto, micros, &mut meter)?;
                 (Some(txn_id), set_back)
             }
         };
-        let members = plan::members(&catalog, upto, until)?;
-        let place = place::Place::take(disk, directory, options.replace)?;
-        meter.more(members.iter().map(|backup| backup.manifest.stored_bytes).sum());
-        let built = build::build(&self.store, &members, until, options, &place, &mut meter)?;
-        let draw = || self.surroundings.draw();
-        let identity = NodeIdentity {
-            cluster_id: ClusterId(draw()),
-            raft_id: RaftId(draw() as u64),
-            name: node.name.to_owned(),
-            listen: node.listen.to_owned(),
-            advertise: node.advertise.to_owned(),
-        };
-        let forked_from = members[0].manifest.timeline();
-        let timeline = draw_timeline(&*self.surroundings);
-        let forked = fork::fork(
-            &place,
-            &built,
-            &fork::New {
-                identity: &identity,
-                membership: node.membership.map(|encode| encode(&identity)),
-                forked_from,
-                timeline,
-                wall_micros: self.surroundings.wall_micros(),
-                options: &options.engine,
-            },
-        )?;
-        place.switch(&forked.meta)?;
+        let chain = plan::select(&catalog, upto, until)?;
+        let destination = Destination::prepare(disk, directory, options.replace, &options.engine)?;
+        meter.add_total(chain.iter().map(|backup| backup.manifest.stored_bytes).sum());
+        let full = &chain[0].manifest;
+        let mut restored = start_of(full);
+        let superblock = destination.build(Some(full.page_count), |sink| {
+            for backup in chain {
+                if replay(&*self.store, &backup.manifest, &mut restored, until, &mut meter, sink)?.is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        })?;
+        if superblock.database_id != full.database_id() {
+            return Err(build::differs("page 0 belongs to a different database than the manifest"));
+        }
+        destination.verify(&superblock, &restored, &mut meter)?;
+        let (meta, timeline) = fork::fork(&destination, &restored, node, &*self.clock, self.clock.wall_micros())?;
+        destination.switch(&meta)?;
         Ok(RestoreReport {
-            identity,
-            backups: members.iter().map(|backup| backup.manifest.backup_id()).collect(),
-            restored: Position::of(&built.state),
-            forked_from,
+            identity: meta.identity,
+            backups: chain.iter().map(|backup| backup.manifest.backup_id()).collect(),
+            restored: Position::of(&restored.state),
+            forked_from: restored.timeline,
             timeline,
-            applied: forked.meta.checkpoint,
+            applied: meta.checkpoint,
             clock_set_back_after,
         })
+    }
+
+    /// Reads every byte of every chain, and verifies all checksums, hashes, chain values and end positions.
+    ///
+    /// Only [`Self::verify_deep`] shows that the pages and frames produce the digest in the manifest.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or `on_progress` cancels. Damaged backups are listed in the report instead.
+    pub fn verify(&self, on_progress: OnProgress<'_>) -> Result<VerifyReport, RestoreError> {
+        let catalog = self.list()?;
+        let mut report = VerifyReport { problems: catalog.problems, ..VerifyReport::default() };
+        let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
+        meter.add_total(catalog.chains.iter().map(Chain::stored_bytes).sum());
+        for chain in &catalog.chains {
+            let mut tracker = start_of(chain.full());
+            for Backup { manifest, .. } in &chain.backups {
+                match replay(&*self.store, manifest, &mut tracker, None, &mut meter, &mut |_| Ok(())) {
+                    Ok(_) => {
+                        report.backups += 1;
+                        report.stored_bytes += manifest.stored_bytes;
+                    }
+                    Err(RestoreError::Chain(ChainError::Damaged { object, what })) => {
+                        report.problems.push(BackupProblem { id: manifest.backup_id(), object, what });
+                        break;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(report)
+    }
+
+    /// Like [`Self::verify`], but also restores each chain into `scratch` and checks the result. `scratch` must not
+    /// exist, and is removed afterwards.
+    ///
+    /// # Errors
+    /// See [`Self::verify`] and [`Self::restore`].
+    pub fn verify_deep(
+        &self,
+        disk: &Arc<dyn Disk>,
+        scratch: &Path,
+        options: &RestoreOptions,
+        on_progress: OnProgress<'_>,
+    ) -> Result<VerifyReport, RestoreError> {
+        let mut report = self.verify(&mut *on_progress)?;
+        for chain in &self.list()?.chains {
+            let mut ids = chain.backups.iter().map(|backup| backup.manifest.backup_id());
+            if ids.any(|id| report.problems.iter().any(|problem| problem.id == id)) {
+                continue;
+            }
+            let id = chain.newest().manifest.backup_id();
+            let node = NewNode { name: "check", listen: "", advertise: "", membership: None };
+            let options = RestoreOptions { upto: Some(id.clone()), replace: false, ..options.clone() };
+            let problem = match self.restore(disk, scratch, node, &options, &mut *on_progress) {
+                Ok(_) => {
+                    let findings = check_directory(disk, scratch, &mut |_| {})?.findings;
+                    findings.first().map(|finding| format!("the restored database fails the check: {finding}"))
+                }
+                Err(RestoreError::Differs(what)) => Some(what),
+                Err(error) => return Err(error),
+            };
+            disk.remove_dir_all(scratch)?;
+            report.problems.extend(problem.map(|what| BackupProblem { object: id.manifest_name(), id, what }));
+        }
+        Ok(report)
+    }
+
+    /// Sends the newest chain to `on_piece` as a seed stream, resuming after `received` if given. Empty chunks serve
+    /// as keep-alives while received data is skipped. There is no [`SeedChunk::Done`]: a node sends the later commits.
+    ///
+    /// This works because a full backup is a stored seed stream, and its increments are the committed frames after it.
+    /// So the end of the chain looks to the receiver like a source that died. The node that resumes the stream checks
+    /// that it has the same history and the missing frames. The receiver verifies the final state.
+    ///
+    /// # Errors
+    /// If the backups are damaged, do not match `received`, or belong to another database or cluster. Backups from
+    /// before a restore belong to another cluster, even if both histories start alike.
+    pub fn seed(
+        &self,
+        database_id: DatabaseId,
+        cluster_id: ClusterId,
+        received: Option<&SeedResume>,
+        on_piece: OnPiece<'_>,
+    ) -> Result<(), RestoreError> {
+        let catalog = self.list()?;
+        let chain = plan::select(&catalog, None, None)?;
+        let full = &chain[0].manifest;
+        let (database, cluster) = (full.database_id(), full.cluster_id());
+        if database != database_id || cluster != cluster_id {
+            return Err(RestoreError::Foreign { database, cluster, wanted: cluster_id });
+        }
+        let start = SeedManifest { database_id, page_count: full.page_count, checkpoint: full.start_state() };
+        if received.is_none() && on_piece(SeedChunk::Manifest(start.encode())).is_break() {
+            return Ok(());
+        }
+        let received = received.cloned().unwrap_or_else(|| SeedResume::from_manifest(&start));
+        if received.checkpoint != start.checkpoint || received.page_count != start.page_count {
+            return Err(RestoreError::Point("the data received so far is not from the newest chain".into()));
+        }
+        self.send_rest(chain, &received, on_piece)
+    }
+
+    fn send_rest(&self, chain: &[Backup], received: &SeedResume, on_piece: OnPiece<'_>) -> Result<(), RestoreError> {
+        let full = &chain[0].manifest;
+        let (target, next_page) = (full.end.log_id(), received.next_page.0);
+        let pages_done = |pages_sent| SeedChunk::PagesDone { target, target_txn: TxnId(full.end.txn_id), pages_sent };
+        // The total may differ from the manifest's: an earlier source may have omitted pages that were free by then.
+        let mut pages_sent = received.pages_sent;
+        for Backup { manifest, .. } in chain {
+            if next_page == full.page_count && received.last >= manifest.end.log_id() {
+                continue;
+            }
+            let mut sending_pages = manifest.kind == BackupKind::Full && next_page < full.page_count;
+            let flow = read_chunks(&*self.store, manifest, |content, _| {
+                let mut chunks = Vec::new();
+                match content {
+                    ChunkContent::Pages(runs) => {
+                        for (first, bytes) in runs {
+                            let skip = next_page.saturating_sub(first.0) as usize * PAGE_BYTES;
+                            if skip < bytes.len() {
+                                let (first, bytes) = (PageNumber(first.0.max(next_page)), bytes.slice(skip..));
+                                pages_sent += (bytes.len() / PAGE_BYTES) as u64;
+                                chunks.push(SeedChunk::Pages { first, bytes, target });
+                            }
+                        }
+                    }
+                    ChunkContent::Frames(mut frames) => {
+                        chunks.extend(std::mem::take(&mut sending_pages).then(|| pages_done(pages_sent)));
+                        frames.retain(|frame| Some(frame.log_id()) > received.last);
+                        chunks.push(SeedChunk::Frames(frames));
+                    }
+                }
+                if chunks.is_empty() {
+                    chunks.push(SeedChunk::Frames(Vec::new()));
+                }
+                Ok(chunks.into_iter().try_for_each(&mut *on_piece))
+            })?;
+            if flow.is_break() || (sending_pages && on_piece(pages_done(pages_sent)).is_break()) {
+                break;
+            }
+        }
+        Ok(())
     }
 }

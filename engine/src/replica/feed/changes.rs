@@ -1,24 +1,23 @@
-//! The operations of a frame, each with its value.
+//! Decodes the operations of a frame, with their values.
 //!
-//! Nothing is copied but keys, until a value is asked for: it is a slice of the frame where it stands there whole, and
-//! is put together where it is spread over the pages of a run.
+//! Decoding copies keys, but not values that are stored in pages. A contiguous value is a slice of the frame. A value
+//! that spans a run of pages is assembled on request.
 
 use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
 use calamus_disk::ids::TxnId;
+use calamus_disk::le::u16_at;
 
 use crate::journal::frame::{Frame, FrameKind};
 use crate::store::ops::{OperationKind, OperationView, ValueAt};
 use crate::store::record::{Record, RecordError, RecordHeader};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
-/// What of a run's page belongs to the value, in bytes.
+/// The value bytes in each page of a run.
 const RUN_PAGE_BYTES: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
 
-/// A frame with what its transactions changed, if they were not void: that says the reader's [`FeedPlace`].
-///
-/// [`FeedPlace`]: super::FeedPlace
+/// A frame with its decoded changes. The reader's [`FeedPlace`](super::FeedPlace) decides whether they are void.
 #[derive(Clone, Debug)]
 pub struct FrameChanges {
     frame: Frame,
@@ -33,40 +32,40 @@ pub struct Change {
     pub txn: TxnId,
     /// The tree, as an index into [`FrameChanges::trees`].
     pub tree: u16,
-    /// What was done.
+    /// The operation.
     pub kind: ChangeKind,
 }
 
-/// What an operation did. Exhaustive, as [`OperationKind`].
+/// The effect of an operation. Exhaustive, like [`OperationKind`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     /// Wrote a key.
     Put {
         /// The key.
         key: Bytes,
-        /// What stands under it now.
+        /// The new value.
         value: ChangedValue,
     },
-    /// Deleted a key that was there, with all that stood under it.
+    /// Deleted an existing key with all its values.
     Delete {
         /// The key.
         key: Bytes,
     },
-    /// Deleted the keys of a range, of which there was at least one.
+    /// Deleted a non-empty range of keys.
     DeleteRange {
         /// The range.
         range: KeyBounds,
     },
-    /// Made a tree.
+    /// Created a tree.
     CreateTree {
-        /// It has many values under a key.
+        /// Whether it is a multi-value tree.
         multi: bool,
     },
     /// Dropped the tree.
     DropTree,
-    /// Gave the tree another name.
+    /// Renamed the tree.
     RenameTree {
-        /// The new one.
+        /// The new name.
         new_name: String,
     },
     /// Added a value under a key of a multi-value tree.
@@ -76,14 +75,14 @@ pub enum ChangeKind {
         /// The value.
         value: ChangedValue,
     },
-    /// Removed a value; with the last one went its key.
+    /// Removed a value. Removing the last value also removes the key.
     RemoveValue {
         /// The key.
         key: Bytes,
         /// The value.
         value: ChangedValue,
     },
-    /// Removed the values of a key between two bounds; with the last one went the key.
+    /// Removed a range of a key's values. Removing the last value also removes the key.
     RemoveValues {
         /// The key.
         key: Bytes,
@@ -92,34 +91,34 @@ pub enum ChangeKind {
     },
 }
 
-/// A value, where it stands in its frame.
+/// A value inside a frame.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ChangedValue(Place);
+pub struct ChangedValue(ValueLayout);
 
 #[derive(Clone, PartialEq, Eq)]
-enum Place {
+enum ValueLayout {
     Whole(Bytes),
-    /// The images of a run's pages, and how long the value in them is.
+    /// The page images of a run, and the length of the value.
     Run(Bytes, usize),
 }
 
 impl ChangedValue {
     /// Its length, in bytes.
     #[must_use]
-    #[allow(clippy::len_without_is_empty, reason = "nobody asks whether a value that was written is empty")]
+    #[allow(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
     pub fn len(&self) -> usize {
         match &self.0 {
-            Place::Whole(bytes) => bytes.len(),
-            Place::Run(_, length) => *length,
+            ValueLayout::Whole(bytes) => bytes.len(),
+            ValueLayout::Run(_, length) => *length,
         }
     }
 
-    /// The bytes: a slice of the frame, or a copy where they are spread over pages.
+    /// Returns the value: a slice of the frame, or a copy if the value spans pages.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         match &self.0 {
-            Place::Whole(bytes) => bytes.clone(),
-            Place::Run(images, length) => {
+            ValueLayout::Whole(bytes) => bytes.clone(),
+            ValueLayout::Run(images, length) => {
                 let mut value = BytesMut::with_capacity(*length);
                 for image in images.chunks(PAGE_BYTES) {
                     let part = &image[PAGE_HEADER_BYTES..];
@@ -137,13 +136,13 @@ impl std::fmt::Debug for ChangedValue {
     }
 }
 
-/// The bounds of a range, as an operation was given them.
+/// The range that was passed to an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct KeyBounds {
-    /// Where it begins; never unbounded: that is an empty key that is included.
+    /// The lower bound. An unbounded start is represented as an included empty key.
     pub start: Bound<Bytes>,
-    /// Where it ends.
+    /// The upper bound.
     pub end: Bound<Bytes>,
 }
 
@@ -161,10 +160,10 @@ impl KeyBounds {
 }
 
 impl FrameChanges {
-    /// Reads a frame.
+    /// Decodes a frame.
     ///
     /// # Errors
-    /// When the record in it is none, or speaks of bytes that it does not have.
+    /// If its record is malformed or refers to bytes outside the frame.
     pub fn decode(frame: Frame) -> Result<Self, RecordError> {
         if frame.kind() != FrameKind::Record {
             return Ok(Self { frame, record: None });
@@ -190,13 +189,13 @@ impl FrameChanges {
         &self.frame
     }
 
-    /// The names that changes speak of.
+    /// The tree names that [`Change::tree`] indexes.
     #[must_use]
     pub fn trees(&self) -> &[String] {
         self.record.as_ref().map_or(&[], |(_, trees, _)| trees)
     }
 
-    /// When the batch was made, in microseconds since 1970; 0 if it is no record.
+    /// The wall time of the batch, in microseconds since 1970; 0 if the frame holds no record.
     #[must_use]
     pub fn wall_time_micros(&self) -> u64 {
         self.record.as_ref().map_or(0, |(header, ..)| header.wall_time_micros)
@@ -206,12 +205,11 @@ impl FrameChanges {
         self.record.as_ref().map(|(header, ..)| header)
     }
 
-    /// Its last `count` changes: as many as [`FeedPlace::take`] gave, where the frame was lent only for that.
+    /// The last `count` changes. Use it to get the result of [`FeedPlace::take`](super::FeedPlace::take) again after
+    /// that borrow has ended.
     ///
     /// # Panics
-    /// When it has fewer.
-    ///
-    /// [`FeedPlace::take`]: super::FeedPlace::take
+    /// If there are fewer than `count` changes.
     #[must_use]
     pub fn last(&self, count: usize) -> &[Change] {
         &self.all()[self.all().len() - count..]
@@ -223,7 +221,7 @@ impl FrameChanges {
     }
 }
 
-/// What an operation did, with its value; `None` if that is not where it says, or of no use.
+/// Decodes one operation. Returns `None` if its value is missing or malformed.
 fn kind_of(operation: OperationView, payload: &Bytes) -> Option<ChangeKind> {
     let OperationView { kind, key, value, .. } = operation;
     let key = Bytes::from(key);
@@ -246,8 +244,8 @@ fn kind_of(operation: OperationView, payload: &Bytes) -> Option<ChangeKind> {
         OperationKind::RemoveValue => ChangeKind::RemoveValue { key, value: value_of(value, payload)? },
         OperationKind::RemoveValues => {
             let bounds = value_of(value, payload)?.to_bytes();
-            let (bits, length) = (*bounds.first()?, bounds.get(1..3)?);
-            let end = 3 + usize::from(u16::from_le_bytes(length.try_into().expect("2 bytes")));
+            let (bits, length) = (*bounds.first()?, u16_at(bounds.get(1..3)?, 0));
+            let end = 3 + usize::from(length);
             if end > bounds.len() {
                 return None;
             }
@@ -264,11 +262,11 @@ fn value_of(value: ValueAt, payload: &Bytes) -> Option<ChangedValue> {
     };
     Some(ChangedValue(match value {
         ValueAt::None => return None,
-        ValueAt::Inline(bytes) => Place::Whole(bytes.into()),
-        ValueAt::Span(offset, length) => Place::Whole(slice(offset, length as usize)?),
+        ValueAt::Inline(bytes) => ValueLayout::Whole(bytes.into()),
+        ValueAt::Span(offset, length) => ValueLayout::Whole(slice(offset, length as usize)?),
         ValueAt::Run(offset, length) => {
             let length = length as usize;
-            Place::Run(slice(offset, length.div_ceil(RUN_PAGE_BYTES) * PAGE_BYTES)?, length)
+            ValueLayout::Run(slice(offset, length.div_ceil(RUN_PAGE_BYTES) * PAGE_BYTES)?, length)
         }
     }))
 }

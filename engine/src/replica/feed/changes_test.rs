@@ -1,4 +1,4 @@
-//! Each kind of operation comes out as it went in, wherever its value stands in the frame.
+//! Every kind of operation is decoded correctly, however its value is stored in the frame.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -9,25 +9,23 @@ use calamus_disk::ids::TxnId;
 use calamus_disk::{Disk, SimDisk};
 
 use super::{Change, ChangeKind, FrameChanges, KeyBounds};
-use crate::Batch;
 use crate::engine::rig_test::{commit, create};
 use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::txn::Batch;
 
-type Put = (&'static [u8], Vec<u8>);
-
-/// What `work` becomes, as one transaction.
+/// The changes of `work`, run as one transaction after `before`.
 fn changes_of(before: impl FnOnce(&mut Batch), work: impl FnOnce(&mut Batch)) -> FrameChanges {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let engine = create(&disk, Path::new("/node"), 1);
     commit(&engine, before);
-    FrameChanges::decode(commit(&engine, work).expect("it changes something")).expect("a record of our own")
+    FrameChanges::decode(commit(&engine, work).expect("it changes something")).unwrap()
 }
 
-fn make_trees(batch: &mut Batch) {
-    assert!(batch.create_tree("t").expect("fits") && batch.create_multi_tree("m").expect("fits"));
+fn create_trees(batch: &mut Batch) {
+    assert!(batch.create_tree("t").unwrap() && batch.create_multi_tree("m").unwrap());
     for key in [b"a", b"b", b"c", b"d"] {
-        batch.put("t", key, b"old").expect("fits");
-        assert!(batch.add("m", key, b"1").expect("fits") && batch.add("m", key, b"2").expect("fits"));
+        batch.put("t", key, b"old").unwrap();
+        assert!(batch.add("m", key, b"1").unwrap() && batch.add("m", key, b"2").unwrap());
     }
 }
 
@@ -40,10 +38,11 @@ fn bounds(start: Bound<&'static [u8]>, end: Bound<&'static [u8]>) -> KeyBounds {
 }
 
 #[test]
-fn values_come_from_wherever_they_stand() {
+fn inline_span_and_run_values_are_decoded() {
     let large = |seed: u8, length: usize| (0..length).map(|at| (at as u8).wrapping_mul(31) ^ seed).collect::<Vec<_>>();
-    // Overwritten in the batch: inline. In a leaf: a span. In pages of its own: a run, of which 8,176 bytes fill one page.
-    let puts: Vec<Put> = vec![
+    // A value overwritten in the same batch is stored inline, a value in a leaf as a span, and a large value as a run.
+    // One page of a run holds 8,176 bytes.
+    let puts: Vec<(&'static [u8], Vec<u8>)> = vec![
         (b"again", large(1, 20_000)),
         (b"again", b"short".to_vec()),
         (b"empty", Vec::new()),
@@ -53,9 +52,9 @@ fn values_come_from_wherever_they_stand() {
         (b"one page and a byte", large(5, 8_177)),
         (b"large", large(6, 300 << 10)),
     ];
-    let changes = changes_of(make_trees, |batch| {
+    let changes = changes_of(create_trees, |batch| {
         for (key, value) in &puts {
-            batch.put("t", key, value).expect("fits");
+            batch.put("t", key, value).unwrap();
         }
     });
     let found: Vec<(Bytes, Bytes)> = kinds(&changes)
@@ -74,18 +73,18 @@ fn values_come_from_wherever_they_stand() {
 }
 
 #[test]
-fn what_takes_away_says_what_and_with_which_bounds() {
+fn deletions_report_their_keys_and_bounds() {
     use Bound::{Excluded, Included, Unbounded};
-    let changes = changes_of(make_trees, |batch| {
-        assert!(batch.delete("t", b"a").expect("fits").is_some());
-        assert!(batch.delete("t", b"nothing").expect("fits").is_none());
-        assert_eq!(batch.delete_range("t", Excluded(b"a"), Included(b"b")).expect("fits"), 1);
-        assert_eq!(batch.delete_range("t", Included(b"c"), Excluded(b"d")).expect("fits"), 1);
-        assert_eq!(batch.delete_range("t", Unbounded, Unbounded).expect("fits"), 1);
-        assert!(batch.remove_value("m", b"a", b"1").expect("fits"));
-        assert!(batch.add("m", b"a", b"3").expect("fits"));
-        assert_eq!(batch.remove_values("m", b"b", Excluded(b"1"), Unbounded).expect("fits"), 1);
-        assert!(batch.delete("m", b"c").expect("fits").is_some());
+    let changes = changes_of(create_trees, |batch| {
+        assert!(batch.delete("t", b"a").unwrap().is_some());
+        assert!(batch.delete("t", b"nothing").unwrap().is_none());
+        assert_eq!(batch.delete_range("t", Excluded(b"a"), Included(b"b")).unwrap(), 1);
+        assert_eq!(batch.delete_range("t", Included(b"c"), Excluded(b"d")).unwrap(), 1);
+        assert_eq!(batch.delete_range("t", Unbounded, Unbounded).unwrap(), 1);
+        assert!(batch.remove_value("m", b"a", b"1").unwrap());
+        assert!(batch.add("m", b"a", b"3").unwrap());
+        assert_eq!(batch.remove_values("m", b"b", Excluded(b"1"), Unbounded).unwrap(), 1);
+        assert!(batch.delete("m", b"c").unwrap().is_some());
     });
     let found = kinds(&changes);
     let range = |start, end| ChangeKind::DeleteRange { range: bounds(start, end) };
@@ -107,12 +106,12 @@ fn what_takes_away_says_what_and_with_which_bounds() {
 }
 
 #[test]
-fn trees_come_and_go_under_their_names() {
-    let changes = changes_of(make_trees, |batch| {
-        assert!(batch.rename_tree("t", "u").expect("fits"));
-        assert!(batch.create_tree("t").expect("fits"));
-        assert!(batch.drop_tree("m").expect("fits"));
-        assert!(batch.create_multi_tree("n").expect("fits"));
+fn tree_operations_report_the_tree_name() {
+    let changes = changes_of(create_trees, |batch| {
+        assert!(batch.rename_tree("t", "u").unwrap());
+        assert!(batch.create_tree("t").unwrap());
+        assert!(batch.drop_tree("m").unwrap());
+        assert!(batch.create_multi_tree("n").unwrap());
     });
     let renamed = ChangeKind::RenameTree { new_name: "u".into() };
     let (plain, multi) = (ChangeKind::CreateTree { multi: false }, ChangeKind::CreateTree { multi: true });
@@ -121,20 +120,20 @@ fn trees_come_and_go_under_their_names() {
 }
 
 #[test]
-fn bytes_that_are_no_record_are_refused_and_never_a_panic() {
-    let good = changes_of(make_trees, |batch| {
-        batch.put("t", b"run", &[7; 20_000]).expect("fits");
-        batch.delete_range("t", Bound::Unbounded, Bound::Excluded(b"c")).expect("fits");
-        batch.remove_values("m", b"a", Bound::Unbounded, Bound::Included(b"1")).expect("fits");
-        batch.rename_tree("t", "u").expect("fits");
+fn malformed_records_are_rejected_without_a_panic() {
+    let good = changes_of(create_trees, |batch| {
+        batch.put("t", b"run", &[7; 20_000]).unwrap();
+        batch.delete_range("t", Bound::Unbounded, Bound::Excluded(b"c")).unwrap();
+        batch.remove_values("m", b"a", Bound::Unbounded, Bound::Included(b"1")).unwrap();
+        batch.rename_tree("t", "u").unwrap();
     });
     let bytes = good.frame().payload().bytes().to_vec();
     let decode = |bytes: Vec<u8>| {
         let payload = Payload::new(bytes.into());
         FrameChanges::decode(Frame::encode(FrameKind::Record, good.frame().log_id(), None, 0, payload))
     };
-    // The operations stand at the end: each byte of them and of what is before, changed to the extremes.
-    let (mut refused, from) = (0, bytes.len() - 400);
+    // Set each byte of the header and of the operations, which are at the end, to extreme values.
+    let (mut rejected, from) = (0, bytes.len() - 400);
     for at in (0..104).chain(from..bytes.len()) {
         for to in [0, 1, 0x7f, 0xff] {
             let mut bad = bytes.clone();
@@ -146,9 +145,9 @@ fn bytes_that_are_no_record_are_refused_and_never_a_panic() {
                     }
                 }
             } else {
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(refused > 100, "{refused}");
+    assert!(rejected > 100, "{rejected}");
 }

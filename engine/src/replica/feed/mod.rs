@@ -1,22 +1,22 @@
-//! What was committed, as changes: the journal read by txn id.
+//! The change feed: committed transactions, read from the journal by txn id.
 //!
 //! ```text
-//! changes   the operations of a frame, each with its value
-//! place     where a reader stands: what it has seen, the next frame, and the state that this must build on
-//! survey    finding a place in the part of the journal that nobody remembers
+//! changes   decodes the operations of a frame, with their values
+//! place     a reader's position: its last txn id, the next frame, and the state before that frame
+//! survey    finds positions in the older part of the journal, which has no marks yet
 //! ```
 //!
 //! Contract:
-//! - A reader that knows everything up to a txn id gets all transactions behind it, each once and in order, or is told that
-//!   the journal does not hold them any more, and from where it does.
-//! - Only what is committed, applied here and durable here is shown: frames come from [`Engine::tail`](crate::Engine::tail),
-//!   or from [`Engine::committed_frames`](crate::Engine::committed_frames).
-//! - A record that was void when it was applied yields nothing. Whether it was is decided here by the same rule as there:
-//!   it changes the state that its txn id, digest and timeline name, or nothing. So a reader carries the state along, and
-//!   must begin with the right one. That is what marks (`store/marks.rs`) are for.
-//! - Nothing is kept for a reader. The journal is recycled beneath one that is slow, and then he is told.
+//! - A reader gets every transaction after its txn id, exactly once and in order. If the journal no longer holds them,
+//!   it gets an error with the oldest available position.
+//! - The feed shows only frames that are committed, and applied and durable on this node. They come from
+//!   [`Engine::tail`](crate::Engine::tail) or [`Engine::committed_frames`](crate::Engine::committed_frames).
+//! - A void record yields no changes. The feed uses the same rule as apply: a record counts only if its base txn id,
+//!   digest and timeline match the current state. So a reader tracks that state, starting from one of the store's
+//!   marks.
+//! - Readers do not pin the journal. A slow reader gets an error once its next frame is purged.
 //!
-//! Crash by crash there is nothing to argue: nothing of this is on disk. A place is made anew from a txn id.
+//! The feed stores nothing on disk. After a restart, a reader finds its position again from its txn id.
 
 mod changes;
 mod place;

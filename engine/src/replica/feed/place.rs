@@ -1,45 +1,44 @@
-//! Where a reader of changes stands.
+//! A reader's position in the change feed.
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, Timeline, TxnId};
 
-use crate::Engine;
-use crate::engine::{TailError, TailNext};
+use crate::engine::{Engine, TailError, TailNext};
 use crate::journal::frame::Frame;
-use crate::store::{Mark, Store};
+use crate::store::Mark;
 
 use super::changes::{Change, FrameChanges};
 use super::survey;
 
-/// Where a reader stands: what it has seen, and what comes next. See [`Engine::feed_after`].
+/// A reader's position in the change feed. See [`Engine::feed_after`].
 #[derive(Clone, Debug)]
 pub struct FeedPlace {
     timeline: Timeline,
-    /// Transactions up to this one are known to the reader.
+    /// The reader already has all transactions up to this one.
     after: TxnId,
     /// The next frame, and the state before it.
     at: Mark,
 }
 
-/// Why a reader of changes cannot go on. [`FeedError::NotHeld`] is what happens to one that was away for long.
+/// Why a reader cannot continue. A reader that lags too far gets [`FeedError::NotHeld`].
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FeedError {
-    /// What comes next is no longer in the journal.
+    /// The next transaction has been purged from the journal.
     #[error(
-        "the journal of this node holds what was committed behind txn {oldest}, and no longer what follows txn {after}; \
-         another node may still hold it, else begin from a copy of the data"
+        "the journal of this node starts after txn {oldest} and no longer holds the changes after txn {after}; \
+         try another node, or start from a copy of the data"
     )]
     NotHeld {
-        /// What the reader knows.
+        /// The reader's last transaction.
         after: TxnId,
-        /// Whoever knows everything up to here can go on.
+        /// The oldest txn id after which a reader can resume.
         oldest: TxnId,
     },
-    /// The node was seeded with another history than the one that was read, or the frame is not the next one.
-    #[error("frame {next} does not follow what was read before; begin from a copy of the data")]
+    /// The frame does not follow the previous one, for example because the node was seeded with a different history.
+    #[error("frame {next} does not follow the previous frame; start from a copy of the data")]
     OtherHistory {
-        /// The frame that was next.
+        /// The expected frame.
         next: LogIndex,
     },
     /// The journal failed, or cannot be read.
@@ -48,28 +47,28 @@ pub enum FeedError {
 }
 
 impl FeedPlace {
-    /// The frame that comes next.
+    /// The index of the next frame.
     #[must_use]
     pub fn next(&self) -> LogIndex {
         self.at.next
     }
 
-    /// The reader knows everything up to here, once it has what [`Self::take`] gave it.
+    /// The reader's last transaction, including the changes returned by [`Self::take`].
     #[must_use]
     pub fn through(&self) -> TxnId {
         self.after.max(self.at.txn_id)
     }
 
-    /// The timeline that is read.
+    /// The timeline being read.
     #[must_use]
     pub fn timeline(&self) -> Timeline {
         self.timeline
     }
 
-    /// Moves on by the next frame. Returns its changes that are new to the reader: none if the record is void.
+    /// Advances over the next frame, and returns the changes that are new to the reader. A void record has none.
     ///
     /// # Errors
-    /// [`FeedError::OtherHistory`] if it is not the next one, or does not follow what came before.
+    /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain.
     pub fn take<'c>(&mut self, changes: &'c FrameChanges) -> Result<&'c [Change], FeedError> {
         let (frame, next) = (changes.frame(), self.at.next);
         if frame.log_id().index != next || !frame.follows(self.at.chain) {
@@ -77,7 +76,7 @@ impl FeedPlace {
         }
         (self.at.next, self.at.chain) = (next.next(), frame.chain());
         let Some(header) = changes.header() else { return Ok(&[]) };
-        // The same as `AppliedState::is_changed_by`.
+        // The same rule as `AppliedState::is_changed_by`.
         let state = (self.at.txn_id, self.at.digest, self.timeline);
         if (header.builds_on, header.base_digest, header.timeline) != state {
             return Ok(&[]);
@@ -89,15 +88,15 @@ impl FeedPlace {
 }
 
 impl Engine {
-    /// The place of a reader that knows everything up to `after`. That may be a transaction that this node does not have
-    /// yet: then it is passed over to there.
+    /// Returns the position of a reader that has all transactions up to `after`. If this node has not reached `after`
+    /// yet, the feed skips transactions until it does.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let directory = tempfile::tempdir()?;
     /// # let database = calamus_engine::Database::open(directory.path())?;
     /// use calamus_engine::TxnId;
-    /// use calamus_engine::feed::{ChangeKind, FrameChanges};
+    /// use calamus_engine::replica::feed::{ChangeKind, FrameChanges};
     ///
     /// database.write(|txn| txn.create_tree("birds"))?;
     /// database.write(|txn| txn.put("birds", b"heron", b"grey"))?;
@@ -116,50 +115,51 @@ impl Engine {
     /// # }
     /// ```
     ///
-    /// It may read the journal, all of it at worst, the first time after a start: not for a thread that must not wait.
+    /// This call may block: the first call after a start can read the whole journal.
     ///
     /// # Errors
-    /// [`FeedError::NotHeld`] if the journal begins behind that; when it cannot be read.
+    /// [`FeedError::NotHeld`] if the next transaction has been purged. Also fails if the journal cannot be read.
     pub fn feed_after(&self, after: TxnId) -> Result<FeedPlace, FeedError> {
         let store = self.core.store();
         let timeline = self.timeline();
         loop {
-            let first = start_with_applied(&store);
+            // The applied state is never before the start of the journal, so it always gives a usable mark.
+            let applied = Mark::of(&store.head.lock().view.applied);
+            store.marks.add(applied);
+            let first = store.journal.first_kept().next_index();
             let (before, oldest) = store.marks.around(after, first);
             if let Some(at) = before {
                 return Ok(FeedPlace { timeline, after, at });
             }
-            // None, if a purge came behind what is applied now: there is a newer mark the next time.
+            // A concurrent purge has passed that mark. The next iteration adds a newer one.
             let Some(oldest) = oldest else { continue };
             if oldest.next == first {
                 return Err(FeedError::NotHeld { after, oldest: oldest.txn_id });
             }
-            survey::one_further_back(&store, first, oldest)?;
+            survey::add_earlier_mark(&store, first, oldest)?;
         }
     }
 
-    /// The place of a reader that wants all that the journal holds.
+    /// Returns the oldest position that the journal still holds.
     ///
     /// # Errors
-    /// When the journal cannot be read.
+    /// If the journal cannot be read.
     pub fn feed_oldest(&self) -> Result<FeedPlace, FeedError> {
+        let mut after = TxnId(0);
         loop {
-            match self.feed_after(TxnId(0)) {
-                Err(FeedError::NotHeld { oldest, .. }) => match self.feed_after(oldest) {
-                    // A purge came in between.
-                    Err(FeedError::NotHeld { .. }) => {}
-                    done => return done,
-                },
+            match self.feed_after(after) {
+                // A concurrent purge can make the retry fail too.
+                Err(FeedError::NotHeld { oldest, .. }) => after = oldest,
                 done => return done,
             }
         }
     }
 
-    /// Frames from a place on that are committed, applied here and durable here: at least one if there is one, and no more
-    /// than about `max_bytes`. None if there are none yet.
+    /// Reads about `max_bytes` of frames from `place`, and at least one if any is available. Returns only frames that
+    /// are committed, and applied and durable on this node. Does not wait for new frames.
     ///
     /// # Errors
-    /// [`FeedError::NotHeld`] if they are purged; when the journal cannot be read.
+    /// [`FeedError::NotHeld`] if the frames have been purged. Also fails if the journal cannot be read.
     pub fn committed_frames(&self, place: &FeedPlace, max_bytes: usize) -> Result<Vec<Frame>, FeedError> {
         let mut tail = self.tail(place.next());
         let (mut frames, mut bytes) = (Vec::new(), 0);
@@ -170,7 +170,7 @@ impl Engine {
                     frames.push(frame);
                 }
                 Ok(TailNext::TimedOut | TailNext::Closed) => break,
-                // What was read before is still good, and the error comes again.
+                // Return the frames read so far. The next call reports the error.
                 Err(_) if !frames.is_empty() => break,
                 Err(TailError::Storage(error)) => return Err(error.into()),
                 Err(TailError::Purged { .. }) => {
@@ -182,11 +182,4 @@ impl Engine {
         }
         Ok(frames)
     }
-}
-
-/// The first frame that the journal holds; there is a mark of what is applied now, which is not before that.
-fn start_with_applied(store: &Store) -> LogIndex {
-    let applied = Mark::of(&store.head.lock().view.applied);
-    store.marks.add(applied);
-    store.journal.first_kept().next_index()
 }

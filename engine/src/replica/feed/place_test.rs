@@ -1,4 +1,4 @@
-//! Readers that are cut and go on: nothing is missed, nothing comes twice, and what is gone is named.
+//! A resumed reader gets every change exactly once, or an error with the oldest available position.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -11,12 +11,12 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{ChangeKind, FeedError, FeedPlace, FrameChanges};
-use crate::Batch;
 use crate::engine::rig_test::{append, commit, contents, frame_of, identity, options};
 use crate::engine::{Engine, EngineOptions};
 use crate::journal::JournalOptions;
+use crate::txn::Batch;
 
-/// Segments of so many bytes: a record must fit into one, and they are recycled whole.
+/// The segment size limits the size of a record, and is the unit of purging.
 fn with_segments(segment_bytes: u64) -> EngineOptions {
     let journal = JournalOptions { segment_bytes, ..options().journal };
     EngineOptions { retention_bytes: 0, journal, ..options() }
@@ -36,18 +36,18 @@ fn reopened(disk: &Arc<dyn Disk>, engine: Engine) -> Engine {
 
 fn put(engine: &Engine, key: u8, length: usize) {
     let work = |batch: &mut Batch| {
-        batch.create_tree("t").expect("works");
-        batch.put("t", &[key], &vec![key; length]).expect("fits");
+        batch.create_tree("t").unwrap();
+        batch.put("t", &[key], &vec![key; length]).unwrap();
     };
     commit(engine, work).expect("changed something");
 }
 
 fn purge(engine: &Engine) {
-    engine.purge(engine.applied().log_id.expect("not empty")).expect("only noted");
-    engine.checkpoint().expect("works");
+    engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+    engine.checkpoint().unwrap();
 }
 
-/// The txn ids of everything that a place has ahead of it.
+/// The txn ids of all changes after `place`.
 fn txns(engine: &Engine, mut place: FeedPlace) -> Vec<u64> {
     let mut found = Vec::new();
     loop {
@@ -57,14 +57,14 @@ fn txns(engine: &Engine, mut place: FeedPlace) -> Vec<u64> {
         }
         for frame in frames {
             let changes = FrameChanges::decode(frame).expect("a record");
-            found.extend(place.take(&changes).expect("the next one").iter().map(|change| change.txn.0));
+            found.extend(place.take(&changes).unwrap().iter().map(|change| change.txn.0));
             found.dedup();
         }
     }
 }
 
 #[test]
-fn whoever_knows_a_txn_gets_what_follows_it_also_after_a_restart() {
+fn a_reader_resumes_after_any_txn_even_across_a_restart() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let mut engine = new(&disk, 1 << 20);
     for key in 0..40 {
@@ -73,15 +73,15 @@ fn whoever_knows_a_txn_gets_what_follows_it_also_after_a_restart() {
     for _ in 0..2 {
         for after in 0..=40 {
             let expected: Vec<u64> = (after + 1..=40).collect();
-            assert_eq!(txns(&engine, engine.feed_after(TxnId(after)).expect("all is held")), expected);
+            assert_eq!(txns(&engine, engine.feed_after(TxnId(after)).unwrap()), expected);
         }
-        assert_eq!(engine.feed_oldest().expect("all is held").through(), TxnId(0));
-        // A place that this node does not have yet.
-        let ahead = engine.feed_after(TxnId(44)).expect("to come");
+        assert_eq!(engine.feed_oldest().unwrap().through(), TxnId(0));
+        // A position that this node has not reached yet.
+        let ahead = engine.feed_after(TxnId(44)).unwrap();
         assert_eq!((ahead.through(), txns(&engine, ahead)), (TxnId(44), vec![]));
         engine = reopened(&disk, engine);
     }
-    let ahead = engine.feed_after(TxnId(42)).expect("to come");
+    let ahead = engine.feed_after(TxnId(42)).unwrap();
     for key in 40..44 {
         put(&engine, key, 10);
     }
@@ -89,26 +89,26 @@ fn whoever_knows_a_txn_gets_what_follows_it_also_after_a_restart() {
 }
 
 #[test]
-fn what_is_purged_is_named_with_the_first_that_is_held() {
+fn a_purged_position_reports_the_oldest_available_txn() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let mut engine = new(&disk, 64 << 10);
     for key in 0..20 {
         put(&engine, key, 20_000);
     }
-    let slow = engine.feed_after(TxnId(1)).expect("held");
-    let pin = engine.pin("half", LogIndex(9), u64::MAX).expect("held");
+    let slow = engine.feed_after(TxnId(1)).unwrap();
+    let pin = engine.pin("half", LogIndex(9), u64::MAX).unwrap();
     purge(&engine);
     for _ in 0..2 {
         let first = engine.core.store().journal.first_kept().next_index();
         assert!(first > LogIndex(0) && first <= LogIndex(9), "{first}");
-        // The rig's frames are one transaction each, from the log's first on.
-        let refused = engine.feed_after(TxnId(first.0 - 1)).expect_err("purged");
-        assert!(matches!(refused, FeedError::NotHeld { oldest, .. } if oldest == TxnId(first.0)), "{refused}");
-        let oldest = engine.feed_oldest().expect("held");
+        // Each frame in this test holds one transaction, so indexes map to txn ids.
+        let rejected = engine.feed_after(TxnId(first.0 - 1)).expect_err("purged");
+        assert!(matches!(rejected, FeedError::NotHeld { oldest, .. } if oldest == TxnId(first.0)), "{rejected}");
+        let oldest = engine.feed_oldest().unwrap();
         assert_eq!(oldest.through(), TxnId(first.0));
         assert_eq!(txns(&engine, oldest), (first.0 + 1..=20).collect::<Vec<_>>());
-        let refused = engine.committed_frames(&slow, 1).expect_err("purged");
-        assert!(matches!(refused, FeedError::NotHeld { after: TxnId(1), oldest } if oldest == TxnId(first.0)));
+        let rejected = engine.committed_frames(&slow, 1).expect_err("purged");
+        assert!(matches!(rejected, FeedError::NotHeld { after: TxnId(1), oldest } if oldest == TxnId(first.0)));
         engine = reopened(&disk, engine);
     }
     drop(pin);
@@ -120,40 +120,40 @@ fn a_void_record_yields_nothing_wherever_the_reader_begins() {
     let mut engine = new(&disk, 1 << 20);
     put(&engine, 1, 100);
     let stage = |value: &'static [u8], wall| {
-        let mut batch = engine.begin_batch().expect("memory");
+        let mut batch = engine.begin_batch().unwrap();
         batch.begin_txn();
-        batch.put("t", b"v", value).expect("fits");
+        batch.put("t", b"v", value).unwrap();
         batch.commit_txn();
-        batch.seal(wall).expect("fits").expect("it changes something")
+        batch.seal(wall).unwrap().expect("it changes something")
     };
-    // The first of two batches is lost: the second one builds on nothing that is there.
+    // The first batch is lost, so the second batch has no base and is void.
     let (_lost, void) = (stage(b"lost", 2), stage(b"void", 3));
     let frame = frame_of(&engine, &void);
     append(&engine, vec![frame.clone()]);
     engine.drop_staged();
-    assert_eq!(engine.apply(&frame).expect("applies"), crate::Applied::Void);
+    assert_eq!(engine.apply(&frame).expect("applies"), crate::store::Applied::Void);
     put(&engine, 2, 100);
     put(&engine, 3, 100);
     for _ in 0..2 {
         for after in 0..=3 {
-            let place = engine.feed_after(TxnId(after)).expect("all is held");
+            let place = engine.feed_after(TxnId(after)).unwrap();
             assert_eq!(txns(&engine, place), (after + 1..=3).collect::<Vec<_>>());
         }
         engine = reopened(&disk, engine);
     }
-    let mut place = engine.feed_after(TxnId(0)).expect("held");
+    let mut place = engine.feed_after(TxnId(0)).unwrap();
     let frames = engine.committed_frames(&place, 1 << 20).expect("readable");
     let skipped = FrameChanges::decode(frames[1].clone()).expect("a record");
-    assert!(matches!(place.take(&skipped), Err(FeedError::OtherHistory { next: LogIndex(0) })), "not the next one");
+    assert!(matches!(place.take(&skipped), Err(FeedError::OtherHistory { next: LogIndex(0) })), "a frame was skipped");
 }
 
-type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+type FeedModel = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Does what changes say, to a map that holds the tree `t`.
-fn replay(model: &mut Model, kind: &ChangeKind) {
+/// Applies a change to the model of the tree `t`.
+fn replay(model: &mut FeedModel, kind: &ChangeKind) {
     match kind {
         ChangeKind::Put { key, value } => drop(model.insert(key.to_vec(), value.to_bytes().to_vec())),
-        ChangeKind::Delete { key } => assert!(model.remove(&key[..]).is_some(), "it was there"),
+        ChangeKind::Delete { key } => assert!(model.remove(&key[..]).is_some(), "the key existed"),
         ChangeKind::DeleteRange { range } => {
             let bounds: (Bound<&[u8]>, Bound<&[u8]>) =
                 (range.start.as_ref().map(|key| &key[..]), range.end.as_ref().map(|key| &key[..]));
@@ -166,41 +166,41 @@ fn replay(model: &mut Model, kind: &ChangeKind) {
 
 /// A batch of up to four transactions.
 fn write(engine: &Engine, random: &mut StdRng) {
-    let mut batch = engine.begin_batch().expect("memory");
+    let mut batch = engine.begin_batch().unwrap();
     for _ in 0..random.random_range(1..=4) {
         batch.begin_txn();
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         for _ in 0..random.random_range(1..6) {
             let key = format!("k{}", random.random_range(0..60)).into_bytes();
             match random.random_range(0..12) {
                 0 => assert!(batch.delete_range("t", Bound::Included(&key), Bound::Unbounded).is_ok()),
                 1..4 => assert!(batch.delete("t", &key).is_ok()),
                 4 if random.random_ratio(1, 10) => {
-                    batch.drop_tree("t").expect("works");
-                    batch.create_tree("t").expect("works");
+                    batch.drop_tree("t").unwrap();
+                    batch.create_tree("t").unwrap();
                 }
                 _ => {
                     let length = [0, 30, 900, 9_000, 30_000][random.random_range(0..5)];
-                    batch.put("t", &key, &vec![random.random(); length]).expect("fits");
+                    batch.put("t", &key, &vec![random.random(); length]).unwrap();
                 }
             }
         }
         batch.commit_txn();
     }
-    let Some(staged) = batch.seal(1).expect("it fits") else { return };
+    let Some(staged) = batch.seal(1).unwrap() else { return };
     let frame = frame_of(engine, &staged);
     append(engine, vec![frame.clone()]);
     engine.apply(&frame).expect("applies");
 }
 
-/// Reads up to `most` frames that are new, and forgets all but its txn id and the map.
-fn read_on(engine: &Engine, through: &mut TxnId, model: &mut Model, most: usize) {
+/// Reads up to `most` new frames. Only the txn id and the model carry over to the next call.
+fn resume_reading(engine: &Engine, through: &mut TxnId, model: &mut FeedModel, most: usize) {
     let mut place = engine.feed_after(*through).expect("the pin holds it");
     let frames = engine.committed_frames(&place, usize::MAX).expect("readable");
     let mut taken = 0;
     for frame in frames {
         let changes = FrameChanges::decode(frame).expect("a record");
-        for change in place.take(&changes).expect("the next one") {
+        for change in place.take(&changes).unwrap() {
             assert!(change.txn > *through, "txn {} again", change.txn);
             replay(model, &change.kind);
         }
@@ -213,21 +213,21 @@ fn read_on(engine: &Engine, through: &mut TxnId, model: &mut Model, most: usize)
 }
 
 #[test]
-fn a_reader_that_is_cut_at_random_ends_with_what_a_scan_shows() {
+fn a_reader_interrupted_at_random_agrees_with_a_scan() {
     for seed in 0..12 {
         let mut random = StdRng::seed_from_u64(seed);
-        println!("seed {seed}; run it again: cargo test -p calamus-engine --lib a_reader_that_is_cut");
+        println!("seed {seed}; run it again: cargo test -p calamus-engine --lib a_reader_interrupted");
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
         let mut engine = new(&disk, 1 << 20);
-        let (mut through, mut model) = (TxnId(0), Model::new());
+        let (mut through, mut model) = (TxnId(0), FeedModel::new());
         for _ in 0..120 {
             match random.random_range(0..10) {
                 0..6 => write(&engine, &mut random),
-                6..8 => read_on(&engine, &mut through, &mut model, random.random_range(1..8)),
+                6..8 => resume_reading(&engine, &mut through, &mut model, random.random_range(1..8)),
                 8 => {
-                    // Everything that the reader has not seen stays.
-                    let next = engine.feed_after(through).expect("held").next();
-                    let pin = engine.pin("reader", next, u64::MAX).expect("held");
+                    // Pin the frames that the reader has not seen.
+                    let next = engine.feed_after(through).unwrap().next();
+                    let pin = engine.pin("reader", next, u64::MAX).unwrap();
                     if engine.applied().log_id.is_some() {
                         purge(&engine);
                     }
@@ -237,9 +237,9 @@ fn a_reader_that_is_cut_at_random_ends_with_what_a_scan_shows() {
                 _ => {}
             }
         }
-        read_on(&engine, &mut through, &mut model, usize::MAX);
+        resume_reading(&engine, &mut through, &mut model, usize::MAX);
         assert_eq!(through, engine.applied().txn_id, "seed {seed}");
-        assert!(model == contents(&engine, "t"), "seed {seed}: another map than the tree");
+        assert!(model == contents(&engine, "t"), "seed {seed}: the model differs from the tree");
         assert!(engine.applied().txn_id > TxnId(50), "seed {seed}: too few transactions to show anything");
     }
 }

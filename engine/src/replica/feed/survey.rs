@@ -1,14 +1,14 @@
-//! Finding out which records of the journal's older part were not void, from its end to its beginning.
+//! Reconstructs the states in the older part of the journal by walking backwards.
 //!
-//! Forwards that cannot be told: a record is void or not by the state before it, and nobody remembers the state before the
-//! journal's first frame. Backwards it can: a state that was applied is known, and the record that led to it is the one that
-//! says so. Its own base is the state before, and so on. What lies between two of them was void.
+//! Walking forwards is impossible: whether a record is void depends on the state before it, and the state before the
+//! journal's first frame is not stored. Walking backwards starts from a known applied state. The record that produced
+//! that state carries its txn id and digest, and that record's base is the previous state. All records in between were
+//! void.
 //!
-//! Two records that lead to one state, by txn id and digest, are the same: the digest covers page 0, which holds the wall
-//! time of the batch. If one was proposed twice and only one of them counted, either may be taken for it: they have the same
-//! bytes.
+//! Two records that produce the same txn id and digest are identical, because the digest covers page 0, which holds the
+//! batch's wall time. So if a record was proposed twice, it does not matter which copy is chosen.
 //!
-//! It is done a stretch at a time, and only as far back as somebody asks. Of a frame, only the record's fixed part is kept.
+//! The walk proceeds in steps, only as far back as a reader needs. It keeps only record headers in memory.
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
@@ -17,23 +17,23 @@ use crate::journal::frame::FrameKind;
 use crate::store::record::{Record, RecordHeader};
 use crate::store::{Mark, Store};
 
-/// So many frames are looked at before the state before them becomes a mark.
-const STRETCH_FRAMES: u64 = 2048;
+/// The number of frames in one step.
+const STEP_FRAMES: u64 = 2048;
 /// How much of the journal is read at a time, in bytes.
 const READ_BYTES: usize = 4 << 20;
 
-/// Adds a mark before `oldest`, which is the oldest one, in a journal that begins with `first`. Nothing if a purge came in
-/// between.
-pub(super) fn one_further_back(store: &Store, first: LogIndex, oldest: Mark) -> Result<(), StorageError> {
-    let from = LogIndex(first.0.max(oldest.next.0.saturating_sub(STRETCH_FRAMES)));
+/// Adds a mark one step before the `oldest` mark, in a journal that starts at `first`. Does nothing if a concurrent
+/// purge removes those frames.
+pub(super) fn add_earlier_mark(store: &Store, first: LogIndex, oldest: Mark) -> Result<(), StorageError> {
+    let from = LogIndex(first.0.max(oldest.next.0.saturating_sub(STEP_FRAMES)));
     let start = store.journal.first_kept();
     let chain = if from == start.next_index() { Some(start.chain) } else { store.journal.chain(LogIndex(from.0 - 1)) };
-    let headers = match read(store, from, oldest.next) {
+    let headers = match read_headers(store, from, oldest.next) {
         Ok(headers) => headers,
         Err(_) if store.journal.first_kept().next_index() > from => return Ok(()),
         Err(error) => return Err(error),
     };
-    // Without one, it is purged.
+    // A missing chain value means that the frame was purged.
     let Some(chain) = chain else { return Ok(()) };
     let (mut txn_id, mut digest) = (oldest.txn_id, oldest.digest);
     for header in headers.iter().rev() {
@@ -45,13 +45,12 @@ pub(super) fn one_further_back(store: &Store, first: LogIndex, oldest: Mark) -> 
     Ok(())
 }
 
-/// The fixed parts of the records in a stretch, in order.
-fn read(store: &Store, from: LogIndex, until: LogIndex) -> Result<Vec<RecordHeader>, StorageError> {
+fn read_headers(store: &Store, from: LogIndex, until: LogIndex) -> Result<Vec<RecordHeader>, StorageError> {
     let mut headers = Vec::new();
     let mut next = from;
     while next < until {
         let frames = store.read_frames(next, until, READ_BYTES)?;
-        assert!(!frames.is_empty(), "frames before an applied one stay, or are purged");
+        assert!(!frames.is_empty(), "applied frames are never truncated");
         for frame in frames {
             next = frame.log_id().index.next();
             if frame.kind() == FrameKind::Record {

@@ -1,4 +1,4 @@
-//! What a seed stream is of.
+//! The first chunk of a seed stream.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -7,21 +7,21 @@
 //!     24     4  page count of the checkpoint
 //!     28     4  zero
 //!     32        the finished checkpoint that the pages start from: a state as in `node.meta`
-//!     ..     8  XXH3-64 of all before
+//!     ..     8  XXH3-64 of all preceding bytes
 //! ```
 
 use bytes::Bytes;
 use calamus_disk::ids::DatabaseId;
+use calamus_disk::le::{u32_at, u128_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::SeedError;
-use crate::store::AppliedState;
-use crate::store::meta;
+use crate::store::{AppliedState, meta};
 
 const MAGIC: &[u8; 8] = b"CALSEED1";
 const FIXED_BYTES: usize = 32;
 
-/// What a seed stream is of.
+/// Identifies the database and the checkpoint that a seed stream starts from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SeedManifest {
     /// The database.
@@ -33,7 +33,7 @@ pub struct SeedManifest {
 }
 
 impl SeedManifest {
-    /// The first piece of the stream.
+    /// Encodes the manifest.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(256);
@@ -47,20 +47,20 @@ impl SeedManifest {
         bytes.into()
     }
 
-    /// Reads the first piece of a stream.
+    /// Decodes a manifest and verifies its checksum.
     pub fn decode(bytes: &[u8]) -> Result<Self, SeedError> {
         let bad = |what: &str| SeedError::Stream(format!("bad manifest: {what}"));
-        let Some((body, sum)) = bytes.split_last_chunk::<8>() else { return Err(bad("it ends too early")) };
+        let Some((body, sum)) = bytes.split_last_chunk::<8>() else { return Err(bad("it is truncated")) };
         if xxh3_64(body) != u64::from_le_bytes(*sum) {
             return Err(bad("it does not match its checksum"));
         }
         let Some((fixed, state)) = body.split_first_chunk::<FIXED_BYTES>() else { return Err(bad("too short")) };
         if &fixed[..8] != MAGIC {
-            return Err(bad("no magic, or of a version that this program does not know"));
+            return Err(bad("wrong magic or unknown version"));
         }
         Ok(Self {
-            database_id: DatabaseId(u128::from_le_bytes(fixed[8..24].try_into().expect("16 bytes"))),
-            page_count: u32::from_le_bytes(fixed[24..28].try_into().expect("4 bytes")),
+            database_id: DatabaseId(u128_at(fixed, 8)),
+            page_count: u32_at(fixed, 24),
             checkpoint: meta::decode_state(state).map_err(bad)?,
         })
     }

@@ -1,52 +1,51 @@
-//! Seeding: a whole database as a stream, pages first, then frames; no state is ever held whole in memory.
+//! Seeding: copies a running database as a stream of pages and frames, in bounded memory.
 //!
 //! ```text
 //! manifest, pages..., pages done(target), frames..., done
 //! ```
-//! On request frames come between the pages, too, as they are committed ([`SeedSource::frames_beside`]).
+//! On request, frames are also interleaved with the pages ([`SeedSource::frames_beside`]). A full backup stores the
+//! same stream.
 //!
-//! For nodes that are replicas of one another: not covered by [what is promised](crate#what-is-stable).
+//! This module is for replication and is not covered by the [stability promise](crate#what-is-stable).
 //!
-//! Why the receiver ends with the source's bytes, although the source's file changes while it is copied:
-//! - The source pins its journal behind the finished checkpoint `c` *before* it reads which one that is, and copies the
-//!   pages up to `c`'s page count. Each page it reads is of some version from `c` on; what a running checkpoint writes
-//!   may be torn. Pages beyond that count were allocated behind `c`, so the frames hold them whole.
-//! - After the last page it reads the target of the newest checkpoint. Whatever it copied is of a version up to that
-//!   target. Then it sends the frames from `c` to the target.
-//! - So the receiver has a mixture of page versions between `c` and the target, and every frame between: the same as a
-//!   directory after a crash in a checkpoint. It is opened by the same recovery, as a generation of its own, and
-//!   verified: every page's checksum, and the digest of all.
-//! - Only then does one slot write switch the receiver to it. A crash before leaves the old generation, after it the new
-//!   one; what is left of the other is removed at the next start.
+//! # Copying a file that changes
 //!
-//! The pin has a bound in bytes. A source whose receiver is too slow says so instead of filling the disk, and the
-//! receiver begins again. Frames that go beside the pages let the pin go forward.
+//! - The source pins its journal *before* it reads the last finished checkpoint `c`. Then it copies the pages up to the
+//!   page count at `c`. Each page has some version from `c` on, and may be torn by a running checkpoint. Pages beyond
+//!   that count were allocated after `c`, so the frames hold their full images.
+//! - After the last page, the source reads the newest checkpoint target. No copied page is newer than that target. It
+//!   then sends the frames from `c` to the target.
+//! - The receiver now has a mixture of page versions between `c` and the target, and every frame in between. A crash
+//!   during a checkpoint leaves the same. So the receiver opens the copy as a new generation with the normal recovery,
+//!   and verifies every page checksum and the digest.
+//! - Only then does one slot write switch to the new generation. A crash leaves either generation current, and the next
+//!   start removes the other.
 //!
-//! Why a stream that was cut goes on from any node of the same history, and nothing that was received is sent again:
-//! - With each piece of pages the source says what the newest checkpoint's target was *after* it had read them. So a
-//!   receiver whose source is gone knows how new its pages may be: `target`. It knows the checkpoint `c` that they started
-//!   from, and the last frame that it has, by the chain value.
-//! - Another source takes over if its journal has that frame, with that chain value, and all behind it: so both have one
-//!   history up to there; if it has applied `target`, and holds it durably, so that the frames that it sends go at least
-//!   that far; and, where pages are missing, if its own finished checkpoint is not before `c`: its pages are of versions
-//!   from `c` on, as those before.
-//! - What the receiver has then is pages of versions between `c` and the target of whichever source read them, and every
-//!   frame from `c` to an end that is behind all of these targets: the mixture of above.
-//! - Frames that went beside the pages are why the other source need not reach back to `c`: a source that dies takes
-//!   nothing with it but the frames since the last piece.
-//! - A source that cannot take over says why ([`SeedError::CannotResume`]); what was received stays as it is, for another.
+//! The pin has a size limit. If the receiver is too slow, the source fails instead of filling its disk, and the
+//! receiver starts again. Interleaved frames let the pin advance.
 //!
-//! A generation that was verified, but whose end is not far enough any more, becomes a receiver again
-//! ([`VerifiedSeed::reopen`]): opening it may have replayed its frames into its data file, as the recovery from a crash in a
-//! checkpoint does, and the same recovery goes over it once more.
+//! # Resuming from another node
 //!
-//! Why a receiver never takes another's files away, whoever holds it and for however long:
-//! - There is one receiver of an engine at a time. It holds the engine's seat from its beginning until it is dropped,
-//!   and hands it on to the [`VerifiedSeed`] that it becomes; until that is switched in or dropped, a second receiver is
-//!   refused as [`SeedError::Busy`]. A task that was given up may leave either with somebody who is still at it: the
-//!   seat goes with them.
-//! - It builds where nothing stands, under the number after the highest of `node.meta`'s generation and of those on disk.
-//! - A receiver that is dropped removes what it built, unless `node.meta` may name it by then.
+//! - Each chunk of pages carries the checkpoint target read *after* those pages. So the receiver always knows `c`, an
+//!   upper bound `target` for its page versions, and its last frame with the chain value.
+//! - Another source can resume under three conditions. Its journal continues from that frame and chain value, which
+//!   proves a common history. It has `target` applied and durable, so its frames reach far enough. If pages are
+//!   missing, its finished checkpoint is not before `c`, so its pages are not too old.
+//! - The receiver again ends with page versions between `c` and the newest target of any source, and with all frames up
+//!   to that target or beyond. Nothing is sent twice.
+//! - With interleaved frames, the new source's journal need not reach back to `c`, only to the last frame received.
+//! - A source that cannot resume returns [`SeedError::CannotResume`]. The receiver keeps its data for another source.
+//!
+//! If a verified generation has become too old, it can receive more frames ([`VerifiedSeed::reopen`]). Verification may
+//! have replayed frames into its data file. That is harmless, because recovery can be repeated.
+//!
+//! # Receivers never remove each other's files
+//!
+//! - An engine has one receiver at a time. The receiver holds a permit and passes it to its [`VerifiedSeed`]. Until
+//!   that is switched in or dropped, a second receiver gets [`SeedError::Busy`]. This also holds if the task was
+//!   cancelled while another thread still uses the receiver.
+//! - A receiver builds in a new directory, numbered above the generation in `node.meta` and all generations on disk.
+//! - A dropped receiver removes its generation, unless `node.meta` may already refer to it.
 
 mod manifest;
 mod receiver;
@@ -60,41 +59,45 @@ mod seed_test;
 use bytes::Bytes;
 
 pub use manifest::SeedManifest;
+pub(crate) use receiver::append_checked;
 pub use receiver::{SeedProgress, SeedReceiver, VerifiedSeed};
 pub use source::{SeedResume, SeedSource};
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
+use calamus_disk::ids::{Digest, LogId, LogIndex, PageNumber, Timeline, TxnId};
 
 use crate::engine::OpenError;
+use crate::engine::recovery::replay::advance;
 use crate::journal::frame::Frame;
+use crate::store::AppliedState;
+use crate::store::record::Record;
 
-/// A piece of the stream.
+/// One message of the stream.
 #[derive(Clone, Debug)]
 pub enum SeedChunk {
-    /// What the stream is of: an encoded [`SeedManifest`]. The first piece, and only that.
+    /// An encoded [`SeedManifest`]. Sent once, as the first chunk.
     Manifest(Bytes),
-    /// Pages that follow each other, from `first` on, as the file has them. Pages of zeros are left out.
+    /// Consecutive pages of the data file. Zero pages are omitted.
     Pages {
         /// The first page.
         first: PageNumber,
         /// Whole pages.
         bytes: Bytes,
-        /// The target of the newest checkpoint after they were read: they are of versions up to it.
+        /// The checkpoint target read after these pages. No page is newer.
         target: Option<LogId>,
     },
     /// The pages are complete; frames up to this target follow.
     PagesDone {
         /// The last entry that must be replayed.
         target: Option<LogId>,
-        /// The state of the newest checkpoint's target: they lead there, or further.
+        /// The txn id of the newest checkpoint target. The frames reach at least this far.
         target_txn: TxnId,
         /// How many pages were sent.
         pages_sent: u64,
     },
-    /// Frames, in log order, without a gap to those before.
+    /// The next frames in log order. An empty list is a keep-alive.
     Frames(Vec<Frame>),
-    /// The end.
+    /// The end of the stream.
     Done {
         /// The last entry.
         last: Option<LogId>,
@@ -104,7 +107,7 @@ pub enum SeedChunk {
 }
 
 impl SeedChunk {
-    /// The bytes of the database that it carries.
+    /// The size of the pages or frames in this chunk.
     #[must_use]
     pub fn carried_bytes(&self) -> u64 {
         match self {
@@ -115,48 +118,70 @@ impl SeedChunk {
     }
 }
 
+/// Checks that frames form one log, and computes the state after them from their headers, without reading pages.
+///
+/// Seeding, backups, restores and verification all check their frames with it.
+pub(crate) struct StateTracker {
+    pub(crate) state: AppliedState,
+    pub(crate) timeline: Timeline,
+}
+
+impl StateTracker {
+    pub(crate) fn next_index(&self) -> LogIndex {
+        self.state.log_end().next_index()
+    }
+
+    /// Advances over `frame`. Returns its record, if it has one that is not void.
+    pub(crate) fn accept(&mut self, frame: &Frame) -> Result<Option<Record>, String> {
+        if !self.state.log_end().accept(frame) {
+            return Err(format!("frame {} does not follow {:?}", frame.log_id(), self.state.log_id));
+        }
+        advance(&mut self.state, self.timeline, frame).map_err(|error| format!("frame {}: {error}", frame.log_id()))
+    }
+}
+
 /// Why seeding failed. The receiver's old state is untouched.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum SeedError {
-    /// The disk.
+    /// The disk failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The stream is not what it should be.
+    /// The stream is malformed or damaged.
     #[error("bad seed stream: {0}")]
     Stream(String),
-    /// The stream is of another database.
-    #[error("the seed is of database {found}, and this node's is {expected}; seed it from a node of its own cluster")]
+    /// The stream belongs to another database.
+    #[error("the seed belongs to database {found}, but this node has {expected}; seed it from its own cluster")]
     OtherDatabase {
-        /// This node's.
+        /// This node's database id.
         expected: String,
-        /// The stream's.
+        /// The stream's database id.
         found: String,
     },
-    /// The receiver took what it was sent so slowly that the journal could not be kept for it.
-    #[error("the journal behind the seed grew beyond {hold_bytes} bytes before it was taken; begin again")]
+    /// The receiver was too slow, and the source released its pin on the journal.
+    #[error("the unsent journal grew beyond {hold_bytes} bytes because the receiver was too slow; start again")]
     TooSlow {
-        /// How much would have been kept.
+        /// The size limit of the pin.
         hold_bytes: u64,
     },
-    /// The source has switched to another generation meanwhile, because it was seeded itself.
-    #[error("the source was seeded itself meanwhile; begin again")]
+    /// The source was itself seeded and has switched to another generation.
+    #[error("the source was itself seeded during the transfer; start again")]
     Switched,
-    /// A stream that was broken off cannot go on from this source.
-    #[error("the stream cannot go on from this node: {0}; begin again, or take another node")]
+    /// This source cannot resume the interrupted stream.
+    #[error("the stream cannot resume from this node: {0}; start again, or use another node")]
     CannotResume(String),
-    /// Another receiver is at work, or has not been dropped yet.
-    #[error("this node is being seeded already; try again when that has ended")]
+    /// Another receiver still exists.
+    #[error("this node is already being seeded; retry when that has finished")]
     Busy,
-    /// The new state did not open.
+    /// The new generation failed to open.
     #[error("the seeded state cannot be opened: {0}")]
     Open(Box<OpenError>),
-    /// The new state is not the source's.
+    /// The received state differs from the source's.
     #[error("the seeded state has digest {found} and should have {expected}")]
     Digest {
-        /// The source's.
+        /// The source's digest.
         expected: Digest,
-        /// What arrived.
+        /// The digest of the received pages.
         found: Digest,
     },
 }

@@ -1,4 +1,4 @@
-//! The sending side.
+//! The sending side of seeding, and the source of full backups.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,11 +8,12 @@ use calamus_disk::ids::{LogId, LogIndex, PageNumber};
 
 use super::{SeedChunk, SeedError, SeedManifest};
 use crate::engine::{Core, Engine, Pin, PinError};
+use crate::journal::LogEnd;
 use crate::store::{AppliedState, Store, offset_of};
 use crate::tree::page::PAGE_BYTES;
 
-/// Streams this node's database. Costs the writers nothing but disk bandwidth; keeps the journal it needs pinned, up to a
-/// bound.
+/// Streams this node's database. It competes with writers only for disk bandwidth, and pins the journal that it needs,
+/// up to a limit.
 pub struct SeedSource {
     core: Arc<Core>,
     store: Arc<Store>,
@@ -20,59 +21,52 @@ pub struct SeedSource {
     hold_bytes: u64,
     checkpoint: AppliedState,
     page_count: u32,
-    phase: Phase,
+    phase: SourcePhase,
     ready: VecDeque<SeedChunk>,
     pages_sent: u64,
     /// The next frame to send.
     next_frame: LogIndex,
-    /// The frames end here at the earliest: what was copied before may be of a version up to it.
+    /// The frames must reach at least this entry, because an earlier source may have sent data up to it.
     at_least: Option<LogId>,
     until_applied: bool,
-    beside: bool,
-    /// So many pieces of frames may come before the next pages.
+    interleave: bool,
+    /// How many chunks of frames may still be sent before the next pages.
     frames_turn: u8,
 }
 
-/// At most so many pieces of frames come between two of pages: who takes over from this source must have the frames behind
-/// the last one, so they are not left for later, and the pages do not wait for ever where much is written.
+/// The most chunks of frames between two reads of pages. Sending frames early lets another source resume. The limit
+/// keeps a heavy write load from starving the pages.
 const FRAMES_TURN: u8 = 3;
 
-/// Where the frames end.
-#[derive(Clone, Copy)]
-struct End {
-    log_id: Option<LogId>,
-    chain: u64,
-}
-
-enum Phase {
+enum SourcePhase {
     Manifest,
     Pages { next: u32 },
-    Frames { end: End },
+    Frames { end: LogEnd },
     Finished,
 }
 
-/// A stream that was broken off, and goes on from another source, which may be of another node. Why both make one state:
-/// [`super`].
+/// The position of an interrupted stream. Any node with the same history can resume it; see the [module
+/// documentation](crate::replica::seed).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SeedResume {
     /// The finished checkpoint that the pages started from.
     pub checkpoint: AppliedState,
     /// The length of the data file then, in pages.
     pub page_count: u32,
-    /// The first page that is still to be copied.
+    /// The next page to copy.
     pub next_page: PageNumber,
     /// How many pages were sent.
     pub pages_sent: u64,
     /// The target of the newest checkpoint, read after the last page that was copied.
     pub target: Option<LogId>,
-    /// The last frame that was sent; the checkpoint's where none was.
+    /// The last frame sent, or the checkpoint's last entry if no frame was sent.
     pub last: Option<LogId>,
     /// The chain value after it.
     pub chain: u64,
 }
 
 impl SeedResume {
-    /// A stream of which everything but the manifest is still to come.
+    /// The position right after the manifest.
     #[must_use]
     pub fn from_manifest(manifest: &SeedManifest) -> Self {
         let SeedManifest { page_count, checkpoint, .. } = manifest.clone();
@@ -82,100 +76,99 @@ impl SeedResume {
 }
 
 impl Engine {
-    /// Begins a stream of the whole database as of now or later. The journal is kept for it up to `hold_bytes` behind
-    /// the checkpoint that it begins with; a stream that is slower than that ends with [`SeedError::TooSlow`].
+    /// Starts a stream of the whole database. It pins up to `hold_bytes` of journal; a stream that needs more fails
+    /// with [`SeedError::TooSlow`].
     #[doc(hidden)]
     pub fn seed_source(&self, hold_bytes: u64) -> Result<SeedSource, SeedError> {
-        // The generation must not change between the look at the checkpoint and the look at its store.
+        // The checkpoint and the store must belong to the same generation.
         let _awaited = self.core.bell.await_checkpoint();
-        let _still = self.core.maintenance.lock();
+        let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
         let (pin, checkpoint) = Pin::behind_checkpoint(&self.core, &store, "seeding", hold_bytes);
-        // Read after the checkpoint: the file may have grown since, never shrunk below what frames cannot restore.
+        // The file may have grown since the checkpoint. If it has shrunk, the frames restore any page that is needed.
         let bytes = store.data.bytes()?;
         let page_count = u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
         Ok(SeedSource::new(self.core.clone(), store, pin, hold_bytes, checkpoint, page_count))
     }
 
-    /// Goes on with a stream that was broken off, behind its manifest.
+    /// Resumes an interrupted stream. The manifest is not sent again.
     ///
     /// # Errors
-    /// [`SeedError::CannotResume`] when this node does not have what the stream needs, and why; those of the disk.
+    /// [`SeedError::CannotResume`] if this node lacks data that the stream needs. Also fails if the disk does.
     pub fn resume_seed_source(&self, from: SeedResume, hold_bytes: u64) -> Result<SeedSource, SeedError> {
         let _awaited = self.core.bell.await_checkpoint();
-        let _still = self.core.maintenance.lock();
+        let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
         let SeedResume { checkpoint, page_count, next_page, pages_sent, target, last, chain } = from;
         let cannot = |what: String| Err(SeedError::CannotResume(what));
         let known = store.journal.last();
         if page_count < next_page.0 || last < checkpoint.log_id {
-            return cannot("what was received contradicts itself".into());
+            return cannot("the resume position contradicts itself".into());
         }
         if last.map(|last| last.index) > known.map(|known| known.index) {
-            return cannot(format!("it broke off with frame {}, and this node has {}", shown(last), shown(known)));
+            return cannot(format!("it stopped at {}, but this node's journal ends at {}", shown(last), shown(known)));
         }
-        let next_frame = last.map_or(LogIndex(0), |log_id| log_id.index.next());
+        let sent = LogEnd { previous: last, chain };
+        let next_frame = sent.next_index();
         let pin = match Pin::at(&self.core, &store, "seeding", next_frame, hold_bytes) {
             Ok(pin) => pin,
             Err(PinError::Purged { oldest, .. }) => {
-                return cannot(format!(
-                    "it goes on with frame {next_frame}, and the journal begins with frame {oldest}"
-                ));
+                return cannot(format!("it needs frame {next_frame}, but the journal begins with frame {oldest}"));
             }
             Err(error) => return cannot(error.to_string()),
         };
-        if !has(&store, last, chain) {
-            return cannot(format!("the journal does not have the frame {} with which it broke off", shown(last)));
+        if !journal_contains(&store, sent) {
+            return cannot(format!("the journal does not have the frame {} at which it stopped", shown(last)));
         }
         let finished = self.core.meta.lock().value.checkpoint.log_id;
         if next_page.0 < page_count && finished < checkpoint.log_id {
             let (here, there) = (shown(finished), shown(checkpoint.log_id));
-            return cannot(format!("this node's checkpoint is at {here}, and it began with one at {there}"));
+            return cannot(format!(
+                "this node's checkpoint is at {here}, but the stream started at checkpoint {there}"
+            ));
         }
-        let stays = durable_and_applied(&store).log_id;
-        // Of what is purged here, the chain value of a later frame has told that it is the same.
-        let other =
+        let stable = durable_and_applied(&store).previous;
+        // If the target is purged here, the chain value of a later frame has already proved the common history.
+        let diverged =
             target.and_then(|log_id| store.journal.log_id(log_id.index)).is_some_and(|here| Some(here) != target);
-        if other || stays < target.max(last) {
-            let (here, there) = (shown(stays), shown(target.max(last)));
-            return cannot(format!("it has come as far as {there}, and this node has applied {here}"));
+        if diverged || stable < target.max(last) {
+            let (here, there) = (shown(stable), shown(target.max(last)));
+            return cannot(format!("it reached {there}, but this node has applied {here}"));
         }
         let begun = SeedSource::new(self.core.clone(), store, pin, hold_bytes, checkpoint, page_count);
-        let phase = Phase::Pages { next: next_page.0 };
+        let phase = SourcePhase::Pages { next: next_page.0 };
         Ok(SeedSource { phase, pages_sent, next_frame, at_least: target.max(last), ..begun })
     }
 }
 
-/// A position, for people.
 fn shown(log_id: Option<LogId>) -> String {
-    log_id.map_or_else(|| "its beginning".to_owned(), |log_id| log_id.to_string())
+    log_id.map_or_else(|| "the start of the log".to_owned(), |log_id| log_id.to_string())
 }
 
-/// Whether the journal has this frame, or begins right behind it, with this chain value.
-fn has(store: &Store, last: Option<LogId>, chain: u64) -> bool {
-    let kept = store.journal.first_kept();
-    match last {
-        Some(log_id) if kept.previous != last => {
-            store.journal.log_id(log_id.index) == Some(log_id) && store.journal.chain(log_id.index) == Some(chain)
+/// Whether `position` is the start of the journal, or the position after one of its frames.
+fn journal_contains(store: &Store, position: LogEnd) -> bool {
+    let (journal, start) = (&store.journal, store.journal.first_kept());
+    match position.previous {
+        Some(last) if start.previous != Some(last) => {
+            journal.log_id(last.index) == Some(last) && journal.chain(last.index) == Some(position.chain)
         }
-        _ => kept.previous == last && kept.chain == chain,
+        _ => start == position,
     }
 }
 
-/// The last entry that is both applied and durable here.
-fn durable_and_applied(store: &Store) -> End {
-    let applied = store.head.lock().view.applied.clone();
+/// The position after the last entry that is both applied and durable on this node.
+fn durable_and_applied(store: &Store) -> LogEnd {
+    let applied = store.head.lock().view.applied.log_end();
     match store.journal.durable() {
-        Some(durable) if Some(durable.index) < applied.log_id.map(|log_id| log_id.index) => {
-            let chain = store.journal.chain(durable.index).expect("the journal knows its last frames");
-            End { log_id: Some(durable), chain }
+        Some(durable) if Some(durable.index) < applied.previous.map(|log_id| log_id.index) => {
+            let chain = store.journal.chain(durable.index).expect("the last durable frame is indexed");
+            LogEnd { previous: Some(durable), chain }
         }
-        _ => End { log_id: applied.log_id, chain: applied.chain },
+        _ => applied,
     }
 }
 
 impl SeedSource {
-    /// A stream from its beginning on.
     fn new(
         core: Arc<Core>,
         store: Arc<Store>,
@@ -184,7 +177,7 @@ impl SeedSource {
         checkpoint: AppliedState,
         page_count: u32,
     ) -> Self {
-        let next_frame = checkpoint.log_id.map_or(LogIndex(0), |log_id| log_id.index.next());
+        let next_frame = checkpoint.log_end().next_index();
         Self {
             core,
             store,
@@ -192,18 +185,18 @@ impl SeedSource {
             hold_bytes,
             checkpoint,
             page_count,
-            phase: Phase::Manifest,
+            phase: SourcePhase::Manifest,
             ready: VecDeque::new(),
             pages_sent: 0,
             next_frame,
             at_least: None,
             until_applied: false,
-            beside: false,
+            interleave: false,
             frames_turn: 0,
         }
     }
 
-    /// How many pages the stream looks at: for progress.
+    /// The number of pages that the stream covers, including zero pages.
     #[must_use]
     pub fn page_count(&self) -> u32 {
         self.page_count
@@ -215,74 +208,73 @@ impl SeedSource {
         &self.checkpoint
     }
 
-    /// The target of the newest checkpoint now, or that of the stream that this one goes on with if it is later: what was
-    /// copied so far is of a version up to it.
+    /// An upper bound for the versions of all pages copied so far: the newest checkpoint target, or the bound of the
+    /// resumed stream if that is later.
     ///
     /// # Errors
-    /// [`SeedError::Switched`] when this node was seeded itself meanwhile.
+    /// [`SeedError::Switched`] if this node was itself seeded meanwhile.
     pub fn target(&self) -> Result<Option<LogId>, SeedError> {
         Ok(self.newest_target()?.log_id.max(self.at_least))
     }
 
-    /// Lets the frames go on to what is applied and durable when the last page was read, and not only to the newest
-    /// checkpoint's target.
+    /// Extends the stream beyond the checkpoint target, to the last frame that is applied and durable after the last
+    /// page is read.
     #[must_use]
     pub fn until_applied(mut self) -> Self {
         self.until_applied = true;
         self
     }
 
-    /// Sends frames between the pages, as they are committed, and goes on to what is applied and durable when the last page
-    /// was read. The journal before them is let go.
+    /// Interleaves frames with the pages as they are committed, which releases the journal early. Implies
+    /// [`Self::until_applied`].
     #[must_use]
     pub fn frames_beside(self) -> Self {
-        Self { beside: true, until_applied: true, ..self }
+        Self { interleave: true, until_applied: true, ..self }
     }
 
-    /// The next piece, of about `max_bytes` at most; `None` after the last.
+    /// Returns the next chunk, of at most about `max_bytes`, or `None` at the end.
     ///
     /// # Errors
-    /// [`SeedError::TooSlow`] when the journal was not kept any longer, [`SeedError::Switched`] when this node was seeded
-    /// itself; those of the disk.
+    /// [`SeedError::TooSlow`] if the pin exceeded its limit, [`SeedError::Switched`] if this node was itself seeded.
+    /// Also fails if the disk does.
     pub fn next(&mut self, max_bytes: usize) -> Result<Option<SeedChunk>, SeedError> {
         loop {
             if let Some(chunk) = self.ready.pop_front() {
                 return Ok(Some(chunk));
             }
             self.check_pin()?;
-            match &self.phase {
-                Phase::Manifest => {
+            match self.phase {
+                SourcePhase::Manifest => {
                     let manifest = SeedManifest {
                         database_id: self.core.database_id,
                         page_count: self.page_count,
                         checkpoint: self.checkpoint.clone(),
                     };
-                    self.phase = Phase::Pages { next: 0 };
+                    self.phase = SourcePhase::Pages { next: 0 };
                     return Ok(Some(SeedChunk::Manifest(manifest.encode())));
                 }
-                Phase::Pages { .. } if self.frames_turn > 0 => {
+                SourcePhase::Pages { .. } if self.frames_turn > 0 => {
                     let end = durable_and_applied(&self.store);
                     let any = self.read_frames(end, max_bytes)?;
                     self.frames_turn = if any { self.frames_turn - 1 } else { 0 };
                 }
-                Phase::Pages { next } => {
-                    self.frames_turn = if self.beside { FRAMES_TURN } else { 0 };
-                    self.read_pages(*next, max_bytes)?;
+                SourcePhase::Pages { next } => {
+                    self.frames_turn = if self.interleave { FRAMES_TURN } else { 0 };
+                    self.read_pages(next, max_bytes)?;
                 }
-                Phase::Frames { end } => {
-                    let end = *end;
+                SourcePhase::Frames { end } => {
                     if !self.read_frames(end, max_bytes)? {
-                        self.ready.push_back(SeedChunk::Done { last: end.log_id, chain: end.chain });
-                        self.phase = Phase::Finished;
+                        self.ready.push_back(SeedChunk::Done { last: end.previous, chain: end.chain });
+                        self.phase = SourcePhase::Finished;
                     }
                 }
-                Phase::Finished => return Ok(None),
+                SourcePhase::Finished => return Ok(None),
             }
         }
     }
 
     fn check_pin(&self) -> Result<(), SeedError> {
-        let needs_journal = !matches!(self.phase, Phase::Finished);
+        let needs_journal = !matches!(self.phase, SourcePhase::Finished);
         if needs_journal && self.pin.check().is_err() {
             return Err(SeedError::TooSlow { hold_bytes: self.hold_bytes });
         }
@@ -294,8 +286,8 @@ impl SeedSource {
             return self.end_pages();
         }
         if self.store.data.bytes()? <= offset_of(PageNumber(next)) {
-            // The file was cut, or is another one's: all the rest is free.
-            self.phase = Phase::Pages { next: self.page_count };
+            // The file has shrunk, or is shorter than the previous source's. All remaining pages are free.
+            self.phase = SourcePhase::Pages { next: self.page_count };
             return Ok(());
         }
         let wanted = u32::try_from((max_bytes / PAGE_BYTES).max(1)).unwrap_or(u32::MAX);
@@ -305,15 +297,15 @@ impl SeedSource {
         let target = self.target()?;
         let buffer = Bytes::from(buffer);
         let mut run_start = None;
-        for place in 0..=count as usize {
-            let page = buffer.get(place * PAGE_BYTES..(place + 1) * PAGE_BYTES);
+        for index in 0..=count as usize {
+            let page = buffer.get(index * PAGE_BYTES..(index + 1) * PAGE_BYTES);
             let filled = page.is_some_and(|page| page.iter().any(|byte| *byte != 0));
             match (filled, run_start) {
-                (true, None) => run_start = Some(place),
+                (true, None) => run_start = Some(index),
                 (false, Some(start)) => {
                     let first = PageNumber(next + u32::try_from(start).expect("a page of this chunk"));
-                    self.pages_sent += (place - start) as u64;
-                    let bytes = buffer.slice(start * PAGE_BYTES..place * PAGE_BYTES);
+                    self.pages_sent += (index - start) as u64;
+                    let bytes = buffer.slice(start * PAGE_BYTES..index * PAGE_BYTES);
                     self.ready.push_back(SeedChunk::Pages { first, bytes, target });
                     run_start = None;
                 }
@@ -321,52 +313,52 @@ impl SeedSource {
             }
         }
         if self.ready.is_empty() {
-            // Free pages as far as one sees: whoever waits hears that there is somebody, and may say that he has gone.
+            // All these pages are free. A keep-alive lets each side notice whether the other is still connected.
             self.ready.push_back(SeedChunk::Frames(Vec::new()));
         }
-        self.phase = Phase::Pages { next: next + count };
+        self.phase = SourcePhase::Pages { next: next + count };
         Ok(())
     }
 
     fn newest_target(&self) -> Result<AppliedState, SeedError> {
         let meta = self.core.meta.lock();
         if meta.value.generation != self.store.generation {
-            // What `node.meta` says now is of other files than those that were copied.
+            // `node.meta` no longer describes the files being copied.
             return Err(SeedError::Switched);
         }
         Ok(meta.value.target.clone())
     }
 
     fn end_pages(&mut self) -> Result<(), SeedError> {
-        // Everything that was copied is of a version up to this target: it was durable before its pages were written.
+        // No copied page is newer than the target, because a checkpoint makes its target durable before writing pages.
         let target = self.newest_target()?;
-        let mut end = End { log_id: target.log_id, chain: target.chain };
-        if self.until_applied || self.at_least > end.log_id {
-            let stays = durable_and_applied(&self.store);
-            assert!(stays.log_id >= end.log_id.max(self.at_least), "target <= min(applied, durable here)");
-            end = stays;
+        let mut end = target.log_end();
+        if self.until_applied || self.at_least > end.previous {
+            let stable = durable_and_applied(&self.store);
+            assert!(stable.previous >= end.previous.max(self.at_least), "target <= min(applied, durable here)");
+            end = stable;
         }
         self.ready.push_back(SeedChunk::PagesDone {
-            target: end.log_id,
+            target: end.previous,
             target_txn: target.txn_id,
             pages_sent: self.pages_sent,
         });
-        self.phase = Phase::Frames { end };
+        self.phase = SourcePhase::Frames { end };
         Ok(())
     }
 
     /// Reads frames up to `end`. Returns whether there were any.
-    fn read_frames(&mut self, end: End, max_bytes: usize) -> Result<bool, SeedError> {
-        let (next, until) = (self.next_frame, end.log_id.map_or(LogIndex(0), |log_id| log_id.index.next()));
+    fn read_frames(&mut self, end: LogEnd, max_bytes: usize) -> Result<bool, SeedError> {
+        let (next, until) = (self.next_frame, end.next_index());
         if next >= until {
             return Ok(false);
         }
         let read = self.store.read_frames(next, until, max_bytes);
-        // A purge may have come between the look at the pin and the journal.
+        // The journal may have been purged since the pin was checked.
         let frames = read.or_else(|error| self.check_pin().and(Err(error.into())))?;
         assert!(!frames.is_empty(), "the journal is pinned from frame {next} on");
         self.next_frame = LogIndex(next.0 + frames.len() as u64);
-        // Whether it was lost is looked at before the journal is read again; these frames were read.
+        // These frames are already read. A lost pin is detected before the next read.
         let _ = self.pin.advance(self.next_frame);
         self.ready.push_back(SeedChunk::Frames(frames));
         Ok(true)
