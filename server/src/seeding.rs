@@ -1,54 +1,56 @@
-//! What a node is to be seeded from, as its operator says it: `--seed-from WHAT`.
+//! The operator's preferred source for seeding this node: `--seed-from SOURCE`.
 //!
-//! | WHAT | source |
+//! | SOURCE | meaning |
 //! | --- | --- |
-//! | `any` | the follower that lags least, or whoever the leader names next; the default |
+//! | `any` | the default: the leader's choice, starting with the follower that lags least |
 //! | `leader` | the leader |
 //! | `node:NAME` | that node |
-//! | `backup:TARGET` | the newest backups in a target of this node's configuration, then any node |
-//! | `backup:PLACE` | the same in a directory or a bucket; only as a flag of `serve`, for a client names targets, never places |
+//! | `backup:TARGET` | the newest chain in one of this node's backup targets, then any node |
+//! | `backup:URL` | the same, from a directory or bucket; only for `serve`, because clients must not choose paths |
 //!
-//! It is a wish: where that source fails, the others that the leader names remain. It holds until the node was seeded, and
-//! stands in `DIR/seed-from` until then, so that a start of the node in the middle goes on as it was told to.
+//! If the preferred source fails, the node falls back to the sources that the leader offers. The preference is stored
+//! in `DIR/seed-from` until the node is seeded, so it survives a restart.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
 use calamus_engine::backup::{BackupOptions, Backups};
-use calamus_engine::env::Disk;
-use calamus_engine::error::StorageError;
+use calamus_engine::{Disk, StorageError};
 use calamus_replication::Node;
 use calamus_replication::seeding::SeedFrom;
 use calamus_replication::seeding::archive::SeedArchive;
 use tracing::{info, warn};
 
-use crate::backup::place::PlaceUrl;
-use crate::backup::targets::Targets;
+use crate::backup::targets::{PlaceUrl, Targets};
 use crate::config::node_name;
 use crate::failure::Failure;
-use crate::small_file;
+use crate::startup::small_file;
 
-/// The name of the file.
+#[doc(hidden)]
+#[deprecated(note = "use `PreferredSource` and `SeedPreference`")]
+pub use self::{PreferredSource as SeedWish, SeedPreference as Wishes};
+
+/// The file that stores the preference.
 const FILE: &str = "seed-from";
 
-/// What a node is to be seeded from.
+/// The source that a node tries first when it needs seeding.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub enum SeedWish {
-    /// Whom the leader names first.
+pub enum PreferredSource {
+    /// The leader's choice.
     #[default]
     Any,
     /// The leader.
     Leader,
-    /// The node of this name.
+    /// The node with this name.
     Node(String),
-    /// The backups in a target of the configuration.
+    /// The backups in a configured target.
     Target(String),
-    /// The backups in a place.
+    /// The backups at a URL.
     Place(PlaceUrl),
 }
 
-impl std::fmt::Display for SeedWish {
+impl std::fmt::Display for PreferredSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Any => write!(f, "any"),
@@ -60,7 +62,7 @@ impl std::fmt::Display for SeedWish {
     }
 }
 
-impl FromStr for SeedWish {
+impl FromStr for PreferredSource {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -68,42 +70,42 @@ impl FromStr for SeedWish {
             None if text == "any" => Ok(Self::Any),
             None if text == "leader" => Ok(Self::Leader),
             Some(("node", name)) => Ok(Self::Node(node_name(name)?)),
-            // Targets are named as nodes are; a place has a slash.
+            // Target names follow the rules for node names, so only a URL contains a slash.
             Some(("backup", place)) if place.contains('/') => Ok(Self::Place(place.parse()?)),
             Some(("backup", name)) => Ok(Self::Target(node_name(name)?)),
             _ => Err(format!(
-                "`{text}` is nothing that a node can be seeded from; it is `any`, `leader`, `node:NAME`, or `backup:TARGET` \
-                 with a target of the node's configuration"
+                "`{text}` is not a seed source; use `any`, `leader`, `node:NAME`, or `backup:TARGET` with a target \
+                 from the node's configuration"
             )),
         }
     }
 }
 
-/// Where the wishes of a node are kept.
+/// Stores a node's preferred source, and passes it to replication.
 #[derive(Clone)]
-pub struct Wishes {
+pub struct SeedPreference {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     targets: Targets,
 }
 
-impl Wishes {
-    /// Those of the node in `dir`.
+impl SeedPreference {
+    /// The preference of the node in `dir`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, dir: &Path, targets: Targets) -> Self {
         Self { disk, dir: dir.to_owned(), targets }
     }
 
-    /// Takes the wish of the flags, or else the one that was not fulfilled before.
+    /// Applies the source `given` on the command line, or else the stored one.
     ///
     /// # Errors
-    /// When the flags name a target that the configuration does not have; those of the disk.
-    pub fn at_start(&self, node: &Node, given: Option<&SeedWish>) -> Result<(), Failure> {
+    /// If `given` is an unknown target, or the disk fails.
+    pub fn at_start(&self, node: &Node, given: Option<&PreferredSource>) -> Result<(), Failure> {
         let unusable = |error: &dyn std::fmt::Display| {
             Failure::new(
-                "cannot use what this node is to be seeded from",
+                "cannot use the seed source",
                 error,
-                "give --seed-from any, leader, node:NAME or backup:TARGET",
+                "pass --seed-from any, leader, node:NAME or backup:TARGET",
             )
         };
         if let Some(given) = given {
@@ -112,53 +114,53 @@ impl Wishes {
         let Some(bytes) = small_file::read(&*self.disk, &self.dir, FILE).map_err(|error| unusable(&error))? else {
             return Ok(());
         };
-        let wish = String::from_utf8_lossy(&bytes).trim().to_owned();
-        // It may be of long ago, and the configuration another one: no reason to keep a member from starting.
-        if let Err(why) = wish.parse().and_then(|wish| self.take(node, &wish)) {
-            warn!(wish, why, "what the file `{FILE}` wishes cannot be; any node will do");
+        let source = String::from_utf8_lossy(&bytes).trim().to_owned();
+        // The configuration may have changed since the file was written. That must not prevent a start.
+        if let Err(why) = source.parse().and_then(|source| self.take(node, &source)) {
+            warn!(source, why, "ignoring the unusable source in the file `{FILE}`; seeding may use any node");
         }
         Ok(())
     }
 
-    /// Takes a wish.
+    /// Sets and stores the preferred source.
     ///
     /// # Errors
-    /// What is wrong with it; nothing has changed then.
-    pub fn take(&self, node: &Node, wish: &SeedWish) -> Result<(), String> {
-        let from = match wish {
-            SeedWish::Any => SeedFrom::Any,
-            SeedWish::Leader => SeedFrom::Leader,
-            SeedWish::Node(name) => SeedFrom::Node(name.clone()),
-            SeedWish::Target(name) => {
+    /// If the source is unusable or cannot be stored. The preference is then unchanged.
+    pub fn take(&self, node: &Node, source: &PreferredSource) -> Result<(), String> {
+        let from = match source {
+            PreferredSource::Any => SeedFrom::Any,
+            PreferredSource::Leader => SeedFrom::Leader,
+            PreferredSource::Node(name) => SeedFrom::Node(name.clone()),
+            PreferredSource::Target(name) => {
                 let place = self.targets.place(name).map_err(|error| error.to_string())?;
-                self.archive(node, wish, place)?
+                self.archive(node, source, place)?
             }
-            SeedWish::Place(place) => self.archive(node, wish, place)?,
+            PreferredSource::Place(place) => self.archive(node, source, place)?,
         };
-        self.note(wish).map_err(|error| error.to_string())?;
-        info!(from = %wish, "this node is to be seeded from there, if it has to be seeded");
-        let wishes = self.clone();
-        node.seed_from(from, Box::new(move || wishes.fulfilled()));
+        self.persist(source).map_err(|error| error.to_string())?;
+        info!(from = %source, "preferred seed source set");
+        let preference = self.clone();
+        node.seed_from(from, Box::new(move || preference.clear()));
         Ok(())
     }
 
-    fn archive(&self, node: &Node, wish: &SeedWish, place: &PlaceUrl) -> Result<SeedFrom, String> {
+    fn archive(&self, node: &Node, source: &PreferredSource, place: &PlaceUrl) -> Result<SeedFrom, String> {
         let store = place.open().map_err(|failure| failure.to_string())?;
         let backups = Backups::new(store, BackupOptions::default());
-        Ok(SeedFrom::Archive(Arc::new(SeedArchive::new(wish.to_string(), backups, node.engine()))))
+        Ok(SeedFrom::Archive(Arc::new(SeedArchive::new(source.to_string(), backups, node.engine()))))
     }
 
-    fn note(&self, wish: &SeedWish) -> Result<(), StorageError> {
-        match wish {
-            SeedWish::Any => small_file::remove(&*self.disk, &self.dir, FILE),
-            wish => small_file::write(&*self.disk, &self.dir, FILE, format!("{wish}\n").as_bytes()),
+    fn persist(&self, source: &PreferredSource) -> Result<(), StorageError> {
+        match source {
+            PreferredSource::Any => small_file::remove(&*self.disk, &self.dir, FILE),
+            source => small_file::write(&*self.disk, &self.dir, FILE, format!("{source}\n").as_bytes()),
         }
     }
 
-    fn fulfilled(&self) {
-        // Left there, it would only be wished for once more.
+    fn clear(&self) {
+        // A leftover file is harmless: the same source is preferred again.
         if let Err(error) = small_file::remove(&*self.disk, &self.dir, FILE) {
-            warn!(%error, "the file `{FILE}` is left, although this node was seeded");
+            warn!(%error, "cannot remove the file `{FILE}` after seeding");
         }
     }
 }
@@ -168,21 +170,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wished_is_read_and_written() {
-        for (text, wish) in [
-            ("any", SeedWish::Any),
-            ("leader", SeedWish::Leader),
-            ("node:n2", SeedWish::Node("n2".to_owned())),
-            ("node:leader", SeedWish::Node("leader".to_owned())),
-            ("backup:cold", SeedWish::Target("cold".to_owned())),
-            ("backup:/var/backups", SeedWish::Place("/var/backups".parse().expect("a place"))),
-            ("backup:s3://cold/a", SeedWish::Place("s3://cold/a".parse().expect("a place"))),
+    fn sources_round_trip_and_invalid_ones_are_rejected() {
+        for (text, source) in [
+            ("any", PreferredSource::Any),
+            ("leader", PreferredSource::Leader),
+            ("node:n2", PreferredSource::Node("n2".to_owned())),
+            ("node:leader", PreferredSource::Node("leader".to_owned())),
+            ("backup:cold", PreferredSource::Target("cold".to_owned())),
+            ("backup:/var/backups", PreferredSource::Place("/var/backups".parse().expect("a valid URL"))),
+            ("backup:s3://cold/a", PreferredSource::Place("s3://cold/a".parse().expect("a valid URL"))),
         ] {
-            assert_eq!(text.parse::<SeedWish>().as_ref(), Ok(&wish));
-            assert_eq!(wish.to_string(), text);
+            assert_eq!(text.parse::<PreferredSource>().as_ref(), Ok(&source));
+            assert_eq!(source.to_string(), text);
         }
         for bad in ["", "n2", "node:", "node:a b", "backup:", "backup:gs://x/y", "follower"] {
-            assert!(bad.parse::<SeedWish>().is_err(), "{bad}");
+            assert!(bad.parse::<PreferredSource>().is_err(), "{bad}");
         }
     }
 }

@@ -1,25 +1,19 @@
-//! What the engine says of backups, as the messages that programs read: a node answers with them, and a command that needs no
-//! node prints the same.
+//! Converts the engine's backup types to protocol messages. Both the service and the offline commands use these
+//! messages, so their output is the same.
 
-use calamus_engine::backup::{
-    BackupKind, BackupProgress, BackupReport, Catalog, Manifest, Position as EnginePosition, Stage,
-};
-use calamus_engine::ids::LogId;
+use calamus_engine::backup::{BackupKind, BackupProgress, BackupReport, Catalog, Manifest, Stage};
+use calamus_engine::replica::LogId;
 use calamus_proto::v1::{
     self, BackupChain, BackupDone, BackupFinding, BackupInfo, BackupLeftover, ListBackupsResponse,
 };
 
-/// A log id as it goes over the wire.
+/// Converts a log id.
 #[must_use]
 pub fn log_id(at: Option<LogId>) -> Option<v1::Position> {
     at.map(|at| v1::Position { term: at.term.0, index: at.index.0 })
 }
 
-fn position(at: &EnginePosition) -> Option<v1::Position> {
-    log_id(at.log_id())
-}
-
-/// One backup.
+/// Converts a manifest.
 #[must_use]
 pub fn backup(manifest: &Manifest) -> BackupInfo {
     let kind = match manifest.kind {
@@ -35,8 +29,8 @@ pub fn backup(manifest: &Manifest) -> BackupInfo {
         database_id: manifest.database_id().to_string(),
         cluster_id: manifest.cluster_id().to_string(),
         timeline: manifest.timeline,
-        start: position(&manifest.start),
-        end: position(&manifest.end),
+        start: log_id(manifest.start.log_id()),
+        end: log_id(manifest.end.log_id()),
         end_txn: manifest.end.txn_id,
         end_wall_micros: manifest.end.wall_time_micros,
         end_digest: format!("{:032x}", manifest.end.digest),
@@ -49,7 +43,7 @@ pub fn backup(manifest: &Manifest) -> BackupInfo {
     }
 }
 
-/// All that there is in a place.
+/// Converts the contents of a store.
 #[must_use]
 pub fn catalog(catalog: &Catalog) -> ListBackupsResponse {
     let chains = catalog
@@ -69,13 +63,13 @@ pub fn catalog(catalog: &Catalog) -> ListBackupsResponse {
     ListBackupsResponse { chains: chains.collect(), leftovers: leftovers.collect(), problems: problems.collect() }
 }
 
-/// The newest backup of a place.
+/// The last backup of the newest chain.
 #[must_use]
 pub fn newest(catalog: &Catalog) -> Option<BackupInfo> {
     catalog.chains.last().map(|chain| backup(&chain.newest().manifest))
 }
 
-/// What a run has made.
+/// Converts the result of a backup.
 #[must_use]
 pub fn done(report: &BackupReport) -> BackupDone {
     BackupDone {
@@ -86,7 +80,7 @@ pub fn done(report: &BackupReport) -> BackupDone {
     }
 }
 
-/// The word for what is being done.
+/// The name of a stage in the protocol.
 #[must_use]
 pub fn stage(stage: Stage) -> &'static str {
     match stage {
@@ -97,7 +91,7 @@ pub fn stage(stage: Stage) -> &'static str {
     }
 }
 
-/// How far a run is.
+/// Converts a progress report.
 #[must_use]
 pub fn progress(at: &BackupProgress) -> v1::BackupProgress {
     v1::BackupProgress {

@@ -1,43 +1,43 @@
-//! Why a node did not do what it was asked about backups.
+//! The errors of backup requests.
 
 use calamus_engine::backup::{BackupError, ChainError};
 
 use crate::failure::Failure;
 
-/// Why a run did not begin, or ended early; why a target could not be looked at.
+/// Why a backup run, or the listing of a target, failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RunError {
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The configuration of this node names no such target.
-    #[error("this node has no backup target `{name}`, it has {}; name one in its configuration: [backup.targets.{name}]", names(.known))]
+    /// The target is not in this node's configuration.
+    #[error("this node has no backup target `{name}`, it has {}; add it to the configuration: [backup.targets.{name}]", names(.known))]
     NoTarget {
-        /// What was asked for.
+        /// The requested target.
         name: String,
-        /// What there is.
+        /// The configured targets.
         known: Vec<String>,
     },
-    /// Something runs already.
-    #[error("this node makes a backup already, to `{target}`; one runs at a time: wait for it, or end it")]
+    /// Another run is in progress.
+    #[error("this node is already running a backup to `{target}`; only one runs at a time: wait for it or cancel it")]
     Busy {
-        /// To which target.
+        /// The target of that run.
         target: String,
     },
-    /// The place cannot be reached.
+    /// The target's store cannot be opened.
     #[error("{0}")]
     Place(Failure),
-    /// The node ends.
-    #[error("this node is ending; ask another node")]
+    /// The node is shutting down.
+    #[error("this node is shutting down; use another node")]
     Ending,
-    /// The backup.
+    /// The backup failed.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The place, or what is there.
+    /// The store failed, or an existing backup is damaged.
     #[error(transparent)]
     Chain(#[from] ChainError),
-    /// It broke off inside the node.
-    #[error("the work broke off inside the node; see its log")]
+    /// The worker thread panicked or was cancelled.
+    #[error("the request failed with an internal error; see the node's log")]
     Broken,
 }
 

@@ -1,26 +1,28 @@
-//! Keeps the journal since the newest backup of each target, so that the next backup can follow it without a gap.
+//! Pins the journal after the newest backup of each target, so that the next backup can continue without a gap.
 //!
-//! Any node may make the next backup, so every node that knows the target keeps a pin. The target itself says where its newest
-//! backup ends, whichever node made it. It is listed only when a checkpoint has made the pin hold more.
+//! Any node may take the next backup, so every node that has the target configured holds a pin. A node finds the end of
+//! the newest backup by listing the target. It does so only after a checkpoint, because only then does the pin retain
+//! more.
 //!
-//! Writes go first. The pin gives way when it would hold more than its bound or than the disk has room for, and when space is short.
+//! Writes have priority. The pin is released when it exceeds its limit or the free space, or when the disk runs low.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use calamus_engine::ids::{LogId, LogIndex};
-use calamus_engine::{Engine, Pin, SpaceLevel};
+use calamus_engine::replica::{Engine, LogIndex, Pin};
+use calamus_engine::space::SpaceLevel;
 use tracing::warn;
 
 use super::targets::Targets;
 
-/// How often the journal and the disk are looked at.
-const LOOK: Duration = Duration::from_millis(500);
-/// The pause after a listing is this many times as long as the listing, up to [`LONGEST_PAUSE`]: a bucket charges by request.
+/// How often the checkpoint and the free space are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Buckets charge per request, so each listing is followed by a pause of this many times its duration, up to
+/// [`LONGEST_PAUSE`].
 const PAUSE_FACTOR: u32 = 200;
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
-/// The journal that one target needs.
+/// The pin for one target.
 pub(crate) struct JournalHold {
     engine: Engine,
     targets: Targets,
@@ -29,38 +31,35 @@ pub(crate) struct JournalHold {
     pin: Option<Pin>,
 }
 
-/// Pins all of the journal for each target, up to `max_bytes`. Call it before the consensus starts, which may purge at once.
+/// Pins the whole journal for each target, up to `max_bytes`. Call it before starting Raft, which may purge at once.
 pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<JournalHold> {
     let hold = |(target, _): (&String, _)| {
         let (engine, targets, target) = (engine.clone(), targets.clone(), target.clone());
         let mut hold = JournalHold { engine, targets, target, max_bytes, pin: None };
-        hold.pin = hold.pin_from(after(hold.engine.log_state().last_purged));
+        let purged = hold.engine.log_state().last_purged;
+        hold.pin = hold.pin_from(purged.map_or(LogIndex(0), |log_id| log_id.index.next()));
         hold
     };
     targets.iter().map(hold).collect()
 }
 
-/// Moves the pins along with the backups, for as long as the node runs.
+/// Advances the pins as backups complete. Runs until the node stops.
 pub(crate) async fn keep(holds: Vec<JournalHold>) -> Infallible {
     futures::future::join_all(holds.into_iter().map(JournalHold::keep)).await;
     std::future::pending().await
-}
-
-fn after(log_id: Option<LogId>) -> LogIndex {
-    log_id.map_or(LogIndex(0), |log_id| log_id.index.next())
 }
 
 impl JournalHold {
     async fn keep(mut self) {
         let mut listed_at = LogIndex(0);
         loop {
-            // A backup that ends after the listing ends after this checkpoint.
-            let checkpoint = after(self.engine.checkpointed().log_id);
-            let mut pause = LOOK;
+            // A backup that completes after the listing includes this checkpoint.
+            let checkpoint = self.engine.checkpointed().log_end().next_index();
+            let mut pause = CHECK_INTERVAL;
             if checkpoint != listed_at {
                 let (targets, target, began) = (self.targets.clone(), self.target.clone(), Instant::now());
                 let listing = tokio::task::spawn_blocking(move || targets.open(&target, None).ok()?.list().ok());
-                // While the target cannot be read, the pin stays where it is.
+                // If the target cannot be read, the pin does not move.
                 if let Ok(Some(catalog)) = self.watch_space_during(listing).await {
                     let cluster = self.engine.identity().cluster_id;
                     let newest = catalog.chains.last().map(|chain| &chain.newest().manifest);
@@ -69,7 +68,7 @@ impl JournalHold {
                     self.pin = needed.and_then(|from| self.pin_from(from)).or_else(|| self.pin_from(checkpoint));
                 }
                 listed_at = checkpoint;
-                pause = (began.elapsed() * PAUSE_FACTOR).clamp(LOOK, LONGEST_PAUSE);
+                pause = (began.elapsed() * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
             }
             self.watch_space_during(tokio::time::sleep(pause)).await;
         }
@@ -77,10 +76,10 @@ impl JournalHold {
 
     fn pin_from(&self, from: LogIndex) -> Option<Pin> {
         let name = format!("next backup to {}", self.target);
-        self.has_room(from).then(|| self.engine.pin(&name, from, self.max_bytes).ok())?
+        self.has_space(from).then(|| self.engine.pin(&name, from, self.max_bytes).ok())?
     }
 
-    fn has_room(&self, from: LogIndex) -> bool {
+    fn has_space(&self, from: LogIndex) -> bool {
         let space = self.engine.space();
         space.level == SpaceLevel::Normal && self.engine.journal_bytes_from(from) <= space.room_bytes()
     }
@@ -88,14 +87,14 @@ impl JournalHold {
     async fn watch_space_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            if self.pin.as_ref().is_some_and(|pin| !self.has_room(pin.from())) {
+            if self.pin.as_ref().is_some_and(|pin| !self.has_space(pin.from())) {
                 warn!(
                     target = self.target,
-                    "the disk has no room to keep the journal for the next backup; back up more often"
+                    "no disk space to keep the journal for the next backup; back up more often"
                 );
                 self.pin = None;
             }
-            if let Ok(done) = tokio::time::timeout(LOOK, &mut work).await {
+            if let Ok(done) = tokio::time::timeout(CHECK_INTERVAL, &mut work).await {
                 return done;
             }
         }

@@ -1,25 +1,25 @@
-//! Backups, as far as they are the server's: where they go, and what a node does about them.
+//! The server's side of backups: their locations, runs and schedules.
 //!
-//! | file | what |
+//! | file | job |
 //! | --- | --- |
-//! | `place` | a place as an operator writes it: a directory or a bucket |
-//! | `object` | a bucket behind the engine's door to places |
-//! | `targets` | the places that a node's configuration names |
-//! | `runs` | one run at a time on a node, and what is known of it |
-//! | `work` | what a run does |
-//! | `schedule` | backups that nobody asks for: which node makes them |
-//! | `hold` | the journal that the next backup needs |
-//! | `describe` | what the engine says of backups, as messages |
-//! | `error` | why a node did not do what it was asked |
+//! | `targets` | backup locations, and their names in the node's configuration |
+//! | `object` | the backup store for S3-compatible buckets |
+//! | `runs` | executes one run at a time, and keeps its status |
+//! | `schedule` | decides when a scheduled backup is due, and which node takes it |
+//! | `hold` | pins the journal for the next backup |
+//! | `describe` | converts the engine's types to protocol messages |
+//! | `error` | the errors of backup requests |
 //!
-//! What a backup is, and why a restore ends in the state that was backed up: `calamus_engine::backup`.
+//! [`calamus_engine::backup`] describes the backups themselves, and why a restore is correct.
 
 pub mod describe;
 pub mod error;
 pub(crate) mod hold;
 pub mod object;
-pub mod place;
 pub mod runs;
 pub mod schedule;
 pub mod targets;
-pub mod work;
+
+#[doc(hidden)]
+#[deprecated(note = "use `runs` and `targets`")]
+pub use self::{runs as work, targets as place};

@@ -1,46 +1,61 @@
-//! One run at a time on a node, and what is known of it.
+//! Executes backup runs, one at a time on each node, and keeps their status.
 //!
-//! A run is work on a thread of its own kind (it waits for disks and networks), begun by [`Runs::begin`], which refuses a
-//! second one, and ended when its [`Run`] is dropped. It asks [`Run::goes_on`] as often as it tells of progress: no longer
-//! when its client is gone, or when the node ends ([`Runs::end`]). What it did stays readable in [`Runs::now`] and
-//! [`Runs::last`], until the next one has ended or the node has.
+//! A *run* is a single backup or a continuous one. It blocks on disks and networks, so it needs its own thread.
+//! [`Runs::begin`] starts a run, [`work`] executes it, and dropping the [`Run`] ends it. At each progress report the
+//! run checks whether its client has disconnected or the node is shutting down ([`Runs::end`]). [`Runs::now`] and
+//! [`Runs::last`] return the status, which is kept only in memory.
+//!
+//! A continuous run takes a full backup whenever no increment can follow. It reports a transient error and retries
+//! after [`RETRY`], from the newest stored backup. A permanent error, such as another cluster's backups or a second
+//! writer, ends the run. When cancelled, it archives the commits so far and seals the increment.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, RunKind};
+use calamus_engine::backup::{BackupError, Backups, ChainError, Followed, Follower, StoreError};
+use calamus_engine::replica::Engine;
+use calamus_proto::v1::backup_event::Event;
+use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind};
 use parking_lot::{Condvar, Mutex};
 
+use super::describe;
 use super::error::RunError;
+
+/// How long a continuous run waits before it retries after a transient error.
+pub const RETRY: Duration = Duration::from_secs(1);
+/// How often a continuous run checks for cancellation.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a cancelled run keeps reading applied frames.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The runs of a node.
 #[derive(Clone, Default)]
-pub struct Runs(Arc<Shared>);
+pub struct Runs(Arc<SharedRuns>);
 
 #[derive(Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedRuns {
+    state: Mutex<RunsState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct RunsState {
     ending: bool,
     now: Option<BackupRun>,
     last: Option<BackupRunEnd>,
 }
 
-/// A run that is under way.
+/// A run in progress.
 pub struct Run {
     runs: Runs,
-    /// How it ended, once it has.
+    /// The result, which is published on drop.
     end: BackupRunEnd,
-    /// Whether nobody wants it any more.
-    unwanted: Box<dyn Fn() -> bool + Send>,
+    cancelled: Box<dyn Fn() -> bool + Send>,
 }
 
 impl Runs {
-    /// Begins a run, unless there is one. It goes on until `unwanted` says so.
+    /// Starts a run, unless one is in progress. The run stops when `cancelled` returns `true`.
     ///
     /// # Errors
     /// [`RunError::Busy`], [`RunError::Ending`].
@@ -48,7 +63,7 @@ impl Runs {
         &self,
         target: &str,
         kind: RunKind,
-        unwanted: impl Fn() -> bool + Send + 'static,
+        cancelled: impl Fn() -> bool + Send + 'static,
     ) -> Result<Run, RunError> {
         let mut state = self.0.state.lock();
         if state.ending {
@@ -61,50 +76,56 @@ impl Runs {
         state.now =
             Some(BackupRun { target: target.clone(), kind: kind.into(), since: seconds(), ..BackupRun::default() });
         let end = BackupRunEnd { target, kind: kind.into(), ..BackupRunEnd::default() };
-        Ok(Run { runs: self.clone(), end, unwanted: Box::new(unwanted) })
+        Ok(Run { runs: self.clone(), end, cancelled: Box::new(cancelled) })
     }
 
-    /// What runs now.
+    /// The run in progress.
     #[must_use]
     pub fn now(&self) -> Option<BackupRun> {
         self.0.state.lock().now.clone()
     }
 
-    /// How the last one ended.
+    /// The result of the last finished run.
     #[must_use]
     pub fn last(&self) -> Option<BackupRunEnd> {
         self.0.state.lock().last.clone()
     }
 
-    /// Lets the run end, and begins no other. Waits for that, but not longer than `patience`: it may hang in a place that does
-    /// not answer.
-    pub fn end(&self, patience: Duration) {
+    /// Cancels the current run and rejects new ones. Waits at most `timeout` for the run to end, because it may hang in
+    /// an unresponsive store.
+    pub fn end(&self, timeout: Duration) {
         let mut state = self.0.state.lock();
         state.ending = true;
         self.0.changed.notify_all();
-        let _ = self.0.changed.wait_while_for(&mut state, |state| state.now.is_some(), patience);
+        let _ = self.0.changed.wait_while_for(&mut state, |state| state.now.is_some(), timeout);
     }
 }
 
 impl Run {
-    /// Whether it is still wanted.
+    /// Returns `false` once the run is cancelled or the node is shutting down.
     #[must_use]
-    pub fn goes_on(&self) -> bool {
-        !self.runs.0.state.lock().ending && !(self.unwanted)()
+    pub fn should_continue(&self) -> bool {
+        !self.runs.0.state.lock().ending && !(self.cancelled)()
     }
 
-    /// Waits that long, or until the node ends.
+    #[doc(hidden)]
+    #[deprecated(note = "use `should_continue`")]
+    pub fn goes_on(&self) -> bool {
+        self.should_continue()
+    }
+
+    /// Sleeps for `time`, or until the node shuts down.
     pub fn pause(&self, time: Duration) {
         let mut state = self.runs.0.state.lock();
         let _ = self.runs.0.changed.wait_while_for(&mut state, |state| !state.ending, time);
     }
 
-    /// How far it is.
+    /// Records the run's progress.
     pub fn progress(&self, at: BackupProgress) {
         self.change(|now| now.progress = Some(at));
     }
 
-    /// What is archived, by one that follows.
+    /// Records the position that a continuous run has archived.
     pub fn saved(&self, saved: BackupSaved) {
         self.change(|now| {
             now.saved = Some(saved);
@@ -113,23 +134,23 @@ impl Run {
         });
     }
 
-    /// Why it cannot go on at the moment.
+    /// Records a transient error.
     pub fn trouble(&self, message: &str) {
         self.change(|now| message.clone_into(&mut now.trouble));
     }
 
-    /// A backup is complete.
+    /// Records a completed backup.
     pub fn done(&mut self, done: BackupDone) {
         self.end.done = Some(done);
     }
 
-    /// It has failed.
+    /// Records the error that ends the run.
     pub fn failed(&mut self, error: &RunError) {
         self.end.error = error.to_string();
     }
 
     fn change(&self, change: impl FnOnce(&mut BackupRun)) {
-        change(self.runs.0.state.lock().now.as_mut().expect("it runs"));
+        change(self.runs.0.state.lock().now.as_mut().expect("a run is in progress"));
     }
 }
 
@@ -145,9 +166,119 @@ impl Drop for Run {
     }
 }
 
-/// The time now, since 1970.
+/// The wall time, in seconds since 1970.
 fn seconds() -> u64 {
-    crate::clock::now_micros() / 1_000_000
+    crate::peer::clock::now_micros() / 1_000_000
+}
+
+/// Executes `run`, and passes its events to `notify`. A continuous run archives each commit within `every`.
+///
+/// # Errors
+/// [`BackupError::Stopped`] if a backup is cancelled. Also fails if the node or the store does.
+pub fn work(
+    run: &mut Run,
+    engine: &Engine,
+    backups: &Backups,
+    kind: RunKind,
+    every: Duration,
+    notify: &mut dyn FnMut(Event),
+) -> Result<(), RunError> {
+    let mut job = BackupJob { run, engine, backups, notify };
+    match kind {
+        RunKind::Full | RunKind::Incremental => job.back_up(kind),
+        RunKind::Follow => job.follow_with_retries(every),
+        RunKind::Unspecified => Err(RunError::Invalid("the kind of run must be full, incremental or follow".into())),
+    }
+}
+
+struct BackupJob<'j> {
+    run: &'j mut Run,
+    engine: &'j Engine,
+    backups: &'j Backups,
+    notify: &'j mut dyn FnMut(Event),
+}
+
+impl BackupJob<'_> {
+    fn back_up(&mut self, kind: RunKind) -> Result<(), RunError> {
+        let back_up = if kind == RunKind::Full { Backups::full } else { Backups::incremental };
+        let report = back_up(self.backups, self.engine, &mut |progress| {
+            let progress = describe::progress(&progress);
+            self.run.progress(progress.clone());
+            (self.notify)(Event::Progress(progress));
+            if self.run.should_continue() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        let done = describe::done(&report);
+        self.run.done(done.clone());
+        (self.notify)(Event::Done(done));
+        Ok(())
+    }
+
+    fn follow_with_retries(&mut self, every: Duration) -> Result<(), RunError> {
+        loop {
+            let error = match self.follow(every) {
+                Err(RunError::Backup(error)) if is_transient(&error) => error,
+                ended => return ended,
+            };
+            let message = error.to_string();
+            tracing::warn!(why = message, "cannot archive the journal; retrying");
+            self.run.trouble(&message);
+            (self.notify)(Event::Trouble(BackupTrouble { message }));
+            self.run.pause(RETRY);
+            if !self.run.should_continue() {
+                return Err(error.into());
+            }
+        }
+    }
+
+    fn follow(&mut self, every: Duration) -> Result<(), RunError> {
+        while self.run.should_continue() {
+            let Ok(mut follower) = self.backups.follow(self.engine, every)? else {
+                // This falls back to a full backup for the same reason, and reports that reason.
+                self.back_up(RunKind::Incremental)?;
+                continue;
+            };
+            loop {
+                if !self.run.should_continue() {
+                    return self.drain(&mut follower);
+                }
+                match follower.step(CANCEL_CHECK_INTERVAL.min(every))? {
+                    Followed::Saved(at) => {
+                        let saved = BackupSaved { position: describe::log_id(at.log_id()), txn_id: at.txn_id };
+                        self.run.saved(saved);
+                        (self.notify)(Event::Saved(saved));
+                    }
+                    Followed::Nothing => {}
+                    Followed::FullDue(why) => {
+                        tracing::info!(%why, "a full backup is due");
+                        break;
+                    }
+                    Followed::Closed => return Err(RunError::Ending),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Archives the frames that this node has applied, and seals the increment.
+    fn drain(&self, follower: &mut Follower<'_>) -> Result<(), RunError> {
+        let until = self.engine.applied().log_end().next_index();
+        // An applied frame may not be durable here yet, and the disk may hang.
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while follower.next_index() < until && Instant::now() < deadline {
+            if let Followed::FullDue(_) | Followed::Closed = follower.step(CANCEL_CHECK_INTERVAL)? {
+                return Ok(());
+            }
+        }
+        Ok(follower.end()?)
+    }
+}
+
+fn is_transient(error: &BackupError) -> bool {
+    match error {
+        BackupError::Chain(ChainError::Store(StoreError::Storage(error))) => error.damage().is_none(),
+        BackupError::Chain(error) => matches!(error, ChainError::Store(_)),
+        error => matches!(error, BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_)),
+    }
 }
 
 #[cfg(test)]
@@ -155,10 +286,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time_and_what_it_did_can_be_told() {
+    fn runs_are_exclusive_and_report_their_status() {
         let runs = Runs::default();
         let mut first = runs.begin("a", RunKind::Full, || false).unwrap();
-        assert!(first.goes_on());
+        assert!(first.should_continue());
         assert!(matches!(runs.begin("b", RunKind::Full, || false), Err(RunError::Busy { target }) if target == "a"));
         first.progress(BackupProgress { done_bytes: 7, ..BackupProgress::default() });
         assert_eq!(runs.now().unwrap().progress.unwrap().done_bytes, 7);
@@ -167,17 +298,17 @@ mod tests {
         assert_eq!(runs.now(), None);
         assert_eq!(runs.last().unwrap().error, RunError::Broken.to_string());
         let gone = runs.begin("b", RunKind::Follow, || true).unwrap();
-        assert!(!gone.goes_on(), "nobody wants it");
+        assert!(!gone.should_continue(), "the run is cancelled");
         drop(gone);
         assert_eq!((runs.last().unwrap().target.as_str(), runs.last().unwrap().error.as_str()), ("b", ""));
     }
 
     #[test]
-    fn a_node_that_ends_waits_for_the_run_but_not_for_ever() {
+    fn shutdown_waits_for_the_run_with_a_timeout() {
         let runs = Runs::default();
         let run = runs.begin("a", RunKind::Full, || false).unwrap();
         runs.end(Duration::from_millis(1));
-        assert!(!run.goes_on() && runs.now().is_some());
+        assert!(!run.should_continue() && runs.now().is_some());
         let waiter = std::thread::spawn({
             let runs = runs.clone();
             move || runs.end(Duration::from_secs(60))

@@ -1,32 +1,45 @@
-//! The places that a node may write backups to.
+//! Backup locations, and the named targets that a node may write to.
+//!
+//! | URL | location |
+//! | --- | --- |
+//! | `file:///var/backups/a`, `/var/backups/a`, `backups/a` | a local directory |
+//! | `s3://BUCKET`, `s3://BUCKET/PREFIX` | an S3-compatible bucket, see [`super::object`] |
+//!
+//! URLs are parsed when the node starts, so a malformed URL is rejected before the first backup is due. Parsing and
+//! [`PlaceUrl::open`] do not access the location; a missing location shows on first use.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::sync::Arc;
 
-use calamus_engine::backup::{BackupOptions, Backups};
+use calamus_engine::RealDisk;
+use calamus_engine::backup::{BackupOptions, BackupStore, Backups, DirectoryStore};
+use url::Url;
 
 use super::error::RunError;
-use super::place::PlaceUrl;
-use crate::clock::BackupClock;
-use crate::settings::BackupSettings;
+use super::object::{BucketStore, RetryPolicy};
+use crate::config::file::BackupSettings;
+use crate::failure::Failure;
+use crate::peer::clock::BackupClock;
 
-/// Places by name, as the node's configuration says.
+/// The backup locations in the node's configuration, by name.
 #[derive(Clone, Debug, Default)]
 pub struct Targets(BTreeMap<String, PlaceUrl>);
 
 impl Targets {
-    /// Those of a configuration.
+    /// Collects the targets of a configuration.
     #[must_use]
     pub fn new(settings: &BackupSettings) -> Self {
         Self(settings.targets.iter().map(|(name, target)| (name.clone(), target.url.clone())).collect())
     }
 
-    /// All of them.
+    /// The names and locations, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &PlaceUrl)> {
         self.0.iter()
     }
 
-    /// Refuses a name that the configuration does not have.
+    /// The location of a target.
     ///
     /// # Errors
     /// [`RunError::NoTarget`].
@@ -35,14 +48,136 @@ impl Targets {
         self.0.get(name).ok_or_else(|| RunError::NoTarget { name: name.to_owned(), known: known() })
     }
 
-    /// The backups in a target.
+    /// Opens the backups in a target.
     ///
     /// # Errors
-    /// As [`Self::place`]; when the environment does not say how to reach it.
+    /// See [`Self::place`] and [`PlaceUrl::open`].
     pub fn open(&self, name: &str, bytes_per_second: Option<u64>) -> Result<Backups, RunError> {
         let store = self.place(name)?.open().map_err(RunError::Place)?;
         let mut options = BackupOptions::default();
         options.bytes_per_second = bytes_per_second;
         Ok(Backups::with(store, Arc::new(BackupClock::default()), options))
+    }
+}
+
+/// The URL of a backup location.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlaceUrl {
+    text: String,
+    kind: StoreKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum StoreKind {
+    Directory(PathBuf),
+    Bucket { bucket: String, prefix: String },
+}
+
+impl PlaceUrl {
+    /// Opens the store at this location.
+    ///
+    /// # Errors
+    /// For a bucket, if the environment lacks a valid S3 configuration.
+    pub fn open(&self) -> Result<Arc<dyn BackupStore>, Failure> {
+        match &self.kind {
+            StoreKind::Directory(path) => Ok(Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path))),
+            StoreKind::Bucket { bucket, prefix } => {
+                Ok(Arc::new(BucketStore::open(bucket, prefix, RetryPolicy::default())?))
+            }
+        }
+    }
+
+    /// The path, if the location is a directory.
+    #[must_use]
+    pub fn directory(&self) -> Option<&Path> {
+        match &self.kind {
+            StoreKind::Directory(path) => Some(path),
+            StoreKind::Bucket { .. } => None,
+        }
+    }
+}
+
+impl std::fmt::Display for PlaceUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl FromStr for PlaceUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let kind = StoreKind::parse(text).map_err(|why| {
+            format!(
+                "`{text}` is not a backup location: {why}; use a directory (`/var/backups/a`, \
+                 `file:///var/backups/a`) or a bucket (`s3://BUCKET/PREFIX`)"
+            )
+        })?;
+        Ok(Self { text: text.to_owned(), kind })
+    }
+}
+
+impl StoreKind {
+    fn parse(text: &str) -> Result<Self, String> {
+        let Some((scheme, _)) = text.split_once("://") else {
+            return if text.is_empty() { Err("it is empty".into()) } else { Ok(Self::Directory(text.into())) };
+        };
+        let url = Url::parse(text).map_err(|error| error.to_string())?;
+        if url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() || url.password().is_some() {
+            return Err("it has more than a path; credentials belong in the environment".into());
+        }
+        match scheme {
+            "file" => Ok(Self::Directory(url.to_file_path().map_err(|()| "its path is not on this machine")?)),
+            "s3" => {
+                let bucket = url.host_str().filter(|_| url.port().is_none()).ok_or("it has no valid bucket name")?;
+                let prefix = url.path().trim_matches('/');
+                if prefix.contains("//") || prefix.contains('%') {
+                    return Err("its prefix has an empty part or a character that needs percent-encoding".into());
+                }
+                Ok(Self::Bucket { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
+            }
+            _ => Err(format!("the scheme `{scheme}` is not supported")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_and_buckets() {
+        let directory = |path: &str| StoreKind::Directory(PathBuf::from(path));
+        let bucket =
+            |bucket: &str, prefix: &str| StoreKind::Bucket { bucket: bucket.to_owned(), prefix: prefix.to_owned() };
+        for (text, kind) in [
+            ("/var/backups/a", directory("/var/backups/a")),
+            ("backups", directory("backups")),
+            ("file:///var/backups/a%20b", directory("/var/backups/a b")),
+            ("s3://cold", bucket("cold", "")),
+            ("s3://cold/", bucket("cold", "")),
+            ("s3://cold/calamus/eu-1/", bucket("cold", "calamus/eu-1")),
+        ] {
+            let parsed: PlaceUrl = text.parse().expect(text);
+            assert_eq!((&parsed.kind, parsed.to_string()), (&kind, text.to_owned()));
+        }
+    }
+
+    #[test]
+    fn an_invalid_url_is_rejected_with_the_supported_forms() {
+        for (bad, why) in [
+            ("", "empty"),
+            ("gs://cold/a", "`gs`"),
+            ("https://s3.example/cold", "`https`"),
+            ("file://elsewhere/var", "this machine"),
+            ("s3:///a", "bucket"),
+            ("s3://cold:9000/a", "bucket"),
+            ("s3://key:secret@cold/a", "environment"),
+            ("s3://cold/a?region=x", "more than a path"),
+            ("s3://cold/a//b", "empty part"),
+        ] {
+            let error = bad.parse::<PlaceUrl>().expect_err(bad);
+            assert!(error.contains(why) && error.contains("s3://BUCKET/PREFIX"), "{bad}: {error}");
+        }
     }
 }

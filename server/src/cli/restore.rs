@@ -1,9 +1,9 @@
-//! `calamus restore`: a new cluster of one node from a backup.
+//! `calamus restore`: creates a new single-node cluster from a backup.
 //!
-//! The engine makes the directory; what a server's directory has beside it is little. `home` is written by the first start,
-//! as for a directory of an earlier version. `first-start`, which a replaced directory may have, is removed once the new
-//! state is in place: it would let the node join a cluster that it does not belong to. A crash between the two leaves
-//! a directory that says so when it is started, and can be restored once more.
+//! The engine builds the directory, which leaves only the server's own files. The first start writes `home`, as it does
+//! for a directory of an earlier release. A replaced directory may contain `first-start`, which would make the node
+//! join the wrong cluster, so it is removed after the switch. After a crash in between, the node reports the problem at
+//! startup, and the restore can be repeated.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,8 +11,7 @@ use std::sync::Arc;
 use calamus_engine::backup::{
     BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport, StoreError,
 };
-use calamus_engine::env::{Disk, RealDisk};
-use calamus_engine::ids::TxnId;
+use calamus_engine::{Disk, RealDisk, TxnId};
 use calamus_replication::membership;
 use clap::Args;
 use serde_json::json;
@@ -21,40 +20,41 @@ use super::backup::bar::Bar;
 use super::backup::words::{self, moment, parse_moment};
 use super::common::print;
 use super::{Endpoint, Exit, Failure, backup};
-use crate::backup::place::PlaceUrl;
+use crate::backup::targets::PlaceUrl;
 use crate::config::node_name;
 use crate::startup::refill;
 
-/// Restores a backup into a directory, as the first node of a new cluster: `calamus serve --dir DIR` starts it, and others
-/// join it. The directory is what it was before until the restored state has been verified. Exit code 4: the backups cannot
-/// be relied on.
+/// Restores a backup into a directory, as the first node of a new cluster. Start it with `calamus serve --dir DIR`;
+/// other nodes can then join. Existing data is untouched until the restored state is verified. Exit code 4: the backups
+/// are damaged.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// Where the backups are: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL")]
     from: PlaceUrl,
-    /// The new node's directory: empty, or not there.
+    /// The new node's directory. It must be empty or not exist, unless --replace is given.
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Up to this transaction, where the backups have more.
+    /// Restore only up to this transaction.
     #[arg(long, value_name = "N", conflicts_with = "to_time")]
     to_txn: Option<u64>,
-    /// Up to this moment: what was committed at it or before, by the leaders' clocks. As in 2026-11-26T22:22:54Z.
+    /// Restore only the commits up to this time, by the leaders' clocks. Example: 2026-11-26T22:22:54Z.
     #[arg(long, value_name = "RFC3339", value_parser = parse_moment)]
     to_time: Option<u64>,
-    /// From this backup and those that it needs, whatever else there is. By default from the newest chain that has the point.
+    /// Use only this backup and those that it depends on. By default, the newest chain that covers the point is used.
     #[arg(long, value_name = "BACKUP", value_parser = backup_id)]
     backup: Option<BackupId>,
-    /// Replace the database that is in the directory, once the restored one has been verified. It cannot be had back.
+    /// Replace the database in the directory, after the restored one is verified. This cannot be undone.
     #[arg(long)]
     replace: bool,
-    /// What to call the new node.
+    /// The new node's name.
     #[arg(long, default_value = "n1", value_parser = node_name, value_name = "NAME")]
     name: String,
-    /// Where it will listen; port 0 takes a free port at the first start and keeps it. `calamus serve --listen` moves it.
+    /// The listen address. Port 0 picks a free port at the first start and keeps it. `calamus serve --listen` changes
+    /// the address.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     listen: Endpoint,
-    /// Where the other nodes and the clients will reach it, if that is not where it listens.
+    /// The address for other nodes and clients, if it differs from the listen address.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<Endpoint>,
     /// Print JSON.
@@ -63,12 +63,11 @@ pub struct RestoreArgs {
 }
 
 fn backup_id(text: &str) -> Result<BackupId, String> {
-    BackupId::parse(text).ok_or_else(|| {
-        "a backup's name is like 20261126t222254.123456z-1a2b3c4d; `calamus backup list` shows them".to_owned()
-    })
+    let expected = "a backup id looks like 20261126t222254.123456z-1a2b3c4d; `calamus backup list` shows them";
+    BackupId::parse(text).ok_or_else(|| expected.to_owned())
 }
 
-/// Runs it.
+/// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let backups = backup::open(&args.from)?;
@@ -91,11 +90,10 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
     drop(bar);
     let report = restored.map_err(|error| explain(args, &error))?;
     refill::abandon(&*disk, &args.to).map_err(|error| {
-        let what =
-            format!("{} is restored, and its file `first-start` or `setting-aside` is still there", args.to.display());
+        let what = format!("{} is restored, but still contains `first-start` or `setting-aside`", args.to.display());
         Failure::new(what, error, "remove that file before the node is started").with_exit(Exit::Unknown)
     })?;
-    // It is restored, whether that can be told on stdout or not.
+    // The restore has succeeded even if stdout fails.
     let text = if args.json { json(args, &report) } else { text(args, &report) };
     print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }
@@ -104,17 +102,16 @@ fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
     let what = format!("cannot restore the backups at {} to {}", args.from, args.to.display());
     let (next, exit) = match error {
         RestoreError::NoBackup | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => {
-            ("check the URL; `calamus backup list --at URL` shows what is there", Exit::Failed)
+            ("check the URL; `calamus backup list --at URL` shows the available backups", Exit::Failed)
         }
         RestoreError::Chain(ChainError::Store(_)) => (backup::CHECK_PLACE, Exit::Failed),
-        RestoreError::Chain(_) | RestoreError::Differs(_) => (
-            "`calamus backup verify --at URL` says what is damaged; --backup names an earlier one to end with",
-            Exit::No,
-        ),
-        RestoreError::Point(_) => ("`calamus backup list --at URL` shows what there is", Exit::Failed),
-        RestoreError::NotEmpty { .. } => ("name an empty directory, or say --replace", Exit::Failed),
+        RestoreError::Chain(_) | RestoreError::Differs(_) => {
+            ("`calamus backup verify --at URL` shows the damage; --backup selects an earlier backup", Exit::No)
+        }
+        RestoreError::Point(_) => ("`calamus backup list --at URL` shows the available backups", Exit::Failed),
+        RestoreError::NotEmpty { .. } => ("choose an empty directory, or pass --replace", Exit::Failed),
         RestoreError::Locked(_) => ("stop the node that runs there first", Exit::Failed),
-        _ => ("look at the disk and the space of the directory; it is what it was before", Exit::Failed),
+        _ => ("check the disk and its free space; the directory is unchanged", Exit::Failed),
     };
     Failure::new(what, error, next).with_exit(exit)
 }

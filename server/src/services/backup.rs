@@ -1,13 +1,12 @@
-//! `calamus.v1.Backup`: backups of this node, whichever it is in the cluster.
+//! `calamus.v1.Backup`: backs up this node, whatever its role in the cluster.
 //!
-//! A run is blocking work and gets a thread for that. Its client is told through a bounded channel: what only says how far it
-//! is may be left out when the client is slow, what says that something is done waits for it. A run ends with its client:
-//! nobody has to find and stop one that somebody else forgot, and what an interrupted one has written is not lost
-//! (`calamus_engine::backup`). Looking at a target is blocking work as well.
+//! Runs and listings block, so they use blocking threads. A run sends its events through a bounded channel. If the
+//! client is slow, progress events are dropped, while results wait. A run ends when its client disconnects, so no
+//! forgotten run keeps going. An interrupted full backup resumes with the next run.
 
 use std::time::{Duration, Instant};
 
-use calamus_engine::Engine;
+use calamus_engine::replica::Engine;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::backup_server::Backup;
 use calamus_proto::v1::{
@@ -21,23 +20,21 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use super::seed_stream::{self, SeedStream};
+use super::status::of_run_error;
 use crate::backup::describe;
 use crate::backup::error::RunError;
-use crate::backup::place::PlaceUrl;
-use crate::backup::runs::Runs;
-use crate::backup::targets::Targets;
-use crate::backup::work::work;
-use crate::clock;
-use crate::status::of_run_error;
+use crate::backup::runs::{Run, Runs, work};
+use crate::backup::targets::{PlaceUrl, Targets};
+use crate::peer::clock;
 
-/// Events that may wait for a client.
+/// The capacity of the channel to a client.
 const EVENTS: usize = 16;
-/// How often a client is told how far a run is.
-const TELL_EVERY: Duration = Duration::from_millis(200);
-/// What is committed is archived so long after, if the client does not say.
+/// The minimum time between two progress events.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The default archiving interval of a continuous backup.
 const FOLLOW_EVERY: Duration = Duration::from_secs(5);
 
-/// The service of one node.
+/// The `Backup` service of one node.
 pub struct BackupService {
     node: Node,
     targets: Targets,
@@ -45,13 +42,13 @@ pub struct BackupService {
 }
 
 impl BackupService {
-    /// Makes backups of `node`.
+    /// Creates the service for `node`.
     pub fn new(node: Node, targets: Targets, runs: Runs) -> BackupService {
         BackupService { node, targets, runs }
     }
 }
 
-/// Runs blocking work on a thread for that.
+/// Runs `work` on a blocking thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, RunError> + Send + 'static) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await.unwrap_or(Err(RunError::Broken));
     done.map_err(|error| of_run_error(&error))
@@ -67,10 +64,8 @@ impl Backup for BackupService {
         let (sender, receiver) = mpsc::channel(EVENTS);
         let (engine, targets) = (self.node.engine().clone(), self.targets.clone());
         self.targets.place(&request.target).map_err(|error| of_run_error(&error))?;
-        let begun = {
-            let gone = sender.clone();
-            self.runs.begin(&request.target, request.kind(), move || gone.is_closed())
-        };
+        let client = sender.clone();
+        let begun = self.runs.begin(&request.target, request.kind(), move || client.is_closed());
         let run = begun.map_err(|error| of_run_error(&error))?;
         tokio::task::spawn_blocking(move || serve_run(run, &engine, &targets, &request, &sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -84,8 +79,8 @@ impl Backup for BackupService {
 
     async fn status(&self, _: Request<BackupStatusRequest>) -> Result<Response<BackupStatusResponse>, Status> {
         let targets = self.targets.clone();
-        let looked = blocking(move || Ok(targets.iter().map(|(name, place)| look(&targets, name, place)).collect()));
-        let targets = looked.await?;
+        let statuses = move || Ok(targets.iter().map(|(name, url)| status_of(&targets, name, url)).collect());
+        let targets = blocking(statuses).await?;
         let (running, last) = (self.runs.now(), self.runs.last());
         Ok(Response::new(BackupStatusResponse { node: self.node.engine().identity().name, targets, running, last }))
     }
@@ -96,9 +91,9 @@ impl Backup for BackupService {
     }
 }
 
-/// A run from its beginning to its end, on a thread of its own.
+/// Executes a run on a blocking thread, and streams its events to the client.
 fn serve_run(
-    mut run: crate::backup::runs::Run,
+    mut run: Run,
     engine: &Engine,
     targets: &Targets,
     request: &RunBackupRequest,
@@ -110,36 +105,35 @@ fn serve_run(
         0 => FOLLOW_EVERY,
         millis => Duration::from_millis(millis.into()),
     };
-    info!(target, kind = kind.as_str_name(), "a backup begins");
-    let mut told: Option<Instant> = None;
-    let mut tell = |event: Event| {
-        let may_be_left_out = matches!(event, Event::Progress(_) | Event::Saved(_));
+    info!(target, kind = kind.as_str_name(), "backup started");
+    let mut last_progress: Option<Instant> = None;
+    let mut notify = |event: Event| {
+        let droppable = matches!(event, Event::Progress(_) | Event::Saved(_));
         if matches!(event, Event::Progress(_)) {
-            if told.is_some_and(|at| at.elapsed() < TELL_EVERY) {
+            if last_progress.is_some_and(|at| at.elapsed() < PROGRESS_INTERVAL) {
                 return;
             }
-            told = Some(Instant::now());
+            last_progress = Some(Instant::now());
         }
         let event = Ok(BackupEvent { event: Some(event) });
-        // A client that is gone is noticed by the run itself.
-        let _ = if may_be_left_out { sender.try_send(event).is_ok() } else { sender.blocking_send(event).is_ok() };
+        // The run itself notices a disconnected client.
+        let _ = if droppable { sender.try_send(event).is_ok() } else { sender.blocking_send(event).is_ok() };
     };
     let ended =
-        targets.open(target, limit).and_then(|backups| work(&mut run, engine, &backups, kind, every, &mut tell));
+        targets.open(target, limit).and_then(|backups| work(&mut run, engine, &backups, kind, every, &mut notify));
     match ended {
-        Ok(()) => info!(target, "the backup has ended"),
+        Ok(()) => info!(target, "backup finished"),
         Err(error) => {
-            warn!(target, why = %error, "the backup has failed");
+            warn!(target, why = %error, "backup failed");
             run.failed(&error);
-            // Another may begin as soon as this one's client knows that it has ended.
+            // End the run first, so that the client can start another as soon as it sees the error.
             drop(run);
             let _ = sender.blocking_send(Err(of_run_error(&error)));
         }
     }
 }
 
-/// How a target is.
-fn look(targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
+fn status_of(targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
     let mut target = BackupTarget { name: name.to_owned(), url: place.to_string(), ..BackupTarget::default() };
     match targets.open(name, None).and_then(|backups| Ok(backups.list()?)) {
         Ok(catalog) => {

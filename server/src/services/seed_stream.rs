@@ -1,62 +1,60 @@
-//! `Backup.Stream`: the state of this node as a stream, for programs.
+//! `Backup.Stream`: streams this node's data to an external program.
 //!
-//! Without an index it is what fills a new replica (`calamus_engine::seed`): pages as they are, of no one state, and then the
-//! frames that make one of them. With an index it is the frames from there on, up to what is applied and durable here; or,
-//! on request, also those to come. The journal is kept for the stream, up to a bound in bytes: a client that takes it too slowly
-//! gets an error that says so, and never holds the node's disk.
+//! Without `from_index`, this is a seed stream ([`calamus_engine::replica::seed`]): pages of mixed versions, then the
+//! frames that make them consistent. With `from_index`, it is the frames from that index to the last applied one, and
+//! optionally all future frames. The journal is pinned up to a limit, so a slow client gets an error instead of filling
+//! the node's disk.
 //!
-//! One message is read ahead, by a thread for blocking work; the channel holds one more.
+//! A blocking thread reads one message ahead, and the channel holds one more.
 
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use calamus_engine::backup::BackupError;
-use calamus_engine::ids::LogIndex;
-use calamus_engine::page::PAGE_BYTES;
-use calamus_engine::seed::SeedChunk;
-use calamus_engine::{Engine, Frame, TailNext};
+use calamus_engine::replica::seed::SeedChunk;
+use calamus_engine::replica::{Engine, Frame, LogId, LogIndex, RateLimiter, TailNext};
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::backup_stream_chunk::Chunk;
 use calamus_proto::v1::{
     BackupFrames, BackupPages, BackupPagesDone, BackupStreamBegin, BackupStreamChunk, BackupStreamEnd,
     BackupStreamRequest,
 };
-use calamus_replication::seeding::pace::Pace;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::status::of_run_error;
 use crate::backup::describe::log_id;
 use crate::backup::error::RunError;
-use crate::status::of_run_error;
 
-/// About how many bytes go into a message; one longer frame goes alone.
+/// The approximate size of a message. Frames are never split.
 const CHUNK_BYTES: usize = 1 << 20;
-/// So much journal is kept for a stream, in bytes.
+/// The most journal that a stream may pin.
 const HOLD_BYTES: u64 = 8 << 30;
-/// How often a stream that waits for frames looks whether its client is there.
-const LOOK: Duration = Duration::from_millis(200);
+/// How often an idle stream checks whether its client is still connected.
+const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The answer.
+/// The response stream.
 pub type SeedStream = ReceiverStream<Result<BackupStreamChunk, Status>>;
 
-/// Begins a stream.
+/// Starts a stream.
 ///
 /// # Errors
-/// When the request contradicts itself.
+/// If the request sets `follow` without `from_index`.
 pub fn start(engine: Engine, request: BackupStreamRequest) -> Result<SeedStream, RunError> {
     if request.follow && request.from_index.is_none() {
-        let why =
-            "only frames can be followed: say from_index, for example the first_index that a stream of pages named";
+        let why = "follow requires from_index, for example the first_index of an earlier stream of pages";
         return Err(RunError::Invalid(why.to_owned()));
     }
     let (sender, receiver) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
-        let mut out = Out { sender, pace: Pace::new(request.bytes_per_second) };
+        let mut out =
+            ChunkSender { sender, limiter: RateLimiter::new(request.bytes_per_second), began: Instant::now() };
         let ended = match request.from_index {
             None => pages_and_frames(&engine, &mut out),
             Some(from) => frames(&engine, LogIndex(from), request.follow, &mut out),
         };
-        if let Err(Ended::Failed(error)) = ended {
+        if let Err(StreamAbort::Failed(error)) = ended {
             let _ = out.sender.blocking_send(Err(of_run_error(&error)));
         }
     });
@@ -64,47 +62,45 @@ pub fn start(engine: Engine, request: BackupStreamRequest) -> Result<SeedStream,
 }
 
 /// Why a stream ended early.
-enum Ended {
-    /// Its client is gone.
-    Gone,
+enum StreamAbort {
+    /// The client has disconnected.
+    Disconnected,
     Failed(RunError),
 }
 
-impl<E: Into<BackupError>> From<E> for Ended {
+impl<E: Into<BackupError>> From<E> for StreamAbort {
     fn from(error: E) -> Self {
-        Ended::Failed(RunError::Backup(error.into()))
+        StreamAbort::Failed(RunError::Backup(error.into()))
     }
 }
 
-/// The way to the client.
-struct Out {
+/// The rate-limited channel to the client.
+struct ChunkSender {
     sender: mpsc::Sender<Result<BackupStreamChunk, Status>>,
-    pace: Pace,
+    limiter: RateLimiter,
+    began: Instant,
 }
 
-impl Out {
-    /// Sends a message of so many bytes, when that may be.
-    fn send(&mut self, chunk: Chunk, bytes: usize) -> Result<(), Ended> {
-        std::thread::sleep(self.pace.wait(bytes as u64, Instant::now()));
+impl ChunkSender {
+    /// Waits until the rate limit allows `bytes`, then sends the message.
+    fn send(&mut self, chunk: Chunk, bytes: usize) -> Result<(), StreamAbort> {
+        std::thread::sleep(self.limiter.reserve(bytes as u64, self.began.elapsed()));
         let message = Ok(BackupStreamChunk { chunk: Some(chunk) });
-        self.sender.blocking_send(message).map_err(|_| Ended::Gone)
+        self.sender.blocking_send(message).map_err(|_| StreamAbort::Disconnected)
     }
 
-    fn frames(&mut self, frames: &[Frame]) -> Result<(), Ended> {
+    fn frames(&mut self, frames: &[Frame]) -> Result<(), StreamAbort> {
         let Some(first) = frames.first() else { return Ok(()) };
         let first_index = first.log_id().index.0;
-        let frames: Vec<_> = frames.iter().map(whole).collect();
+        let encode = |frame: &Frame| Bytes::from([&frame.header()[..], frame.payload().bytes()].concat());
+        let frames: Vec<_> = frames.iter().map(encode).collect();
         let bytes = frames.iter().map(Bytes::len).sum();
         self.send(Chunk::Frames(BackupFrames { first_index, frames }), bytes)
     }
-}
 
-/// A frame as it stands in the journal.
-fn whole(frame: &Frame) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(frame.frame_bytes());
-    bytes.extend_from_slice(frame.header());
-    bytes.extend_from_slice(frame.payload().bytes());
-    bytes.freeze()
+    fn end(&mut self, last: Option<LogId>, chain: u64) -> Result<(), StreamAbort> {
+        self.send(Chunk::End(BackupStreamEnd { last: log_id(last), chain: format!("{chain:016x}") }), 0)
+    }
 }
 
 fn begin(engine: &Engine, first_index: LogIndex) -> BackupStreamBegin {
@@ -118,15 +114,14 @@ fn begin(engine: &Engine, first_index: LogIndex) -> BackupStreamBegin {
     }
 }
 
-fn pages_and_frames(engine: &Engine, out: &mut Out) -> Result<(), Ended> {
+fn pages_and_frames(engine: &Engine, out: &mut ChunkSender) -> Result<(), StreamAbort> {
     let mut source = engine.seed_source(HOLD_BYTES)?.until_applied();
     let checkpoint = source.checkpoint();
-    let first = checkpoint.log_id.map_or(LogIndex(0), |at| at.index.next());
     let begin = BackupStreamBegin {
         page_count: source.page_count().into(),
         checkpoint: log_id(checkpoint.log_id),
         checkpoint_txn: checkpoint.txn_id.0,
-        ..begin(engine, first)
+        ..begin(engine, checkpoint.log_end().next_index())
     };
     out.send(Chunk::Begin(begin), 0)?;
     while let Some(chunk) = source.next(CHUNK_BYTES)? {
@@ -141,53 +136,39 @@ fn pages_and_frames(engine: &Engine, out: &mut Out) -> Result<(), Ended> {
                 out.send(Chunk::PagesDone(done), 0)?;
             }
             SeedChunk::Frames(frames) => out.frames(&frames)?,
-            SeedChunk::Done { last, chain } => end(out, last, chain)?,
+            SeedChunk::Done { last, chain } => out.end(last, chain)?,
         }
     }
     Ok(())
 }
 
-fn end(out: &mut Out, last: Option<calamus_engine::ids::LogId>, chain: u64) -> Result<(), Ended> {
-    out.send(Chunk::End(BackupStreamEnd { last: log_id(last), chain: format!("{chain:016x}") }), 0)
-}
-
-fn frames(engine: &Engine, from: LogIndex, follow: bool, out: &mut Out) -> Result<(), Ended> {
+fn frames(engine: &Engine, from: LogIndex, follow: bool, out: &mut ChunkSender) -> Result<(), StreamAbort> {
     let pin = engine.pin("stream", from, HOLD_BYTES)?;
-    // What is applied now is the end of a stream that does not follow.
-    let until = engine.applied().log_id.map_or(LogIndex(0), |at| at.index.next());
+    // Without `follow`, the stream ends at the frame that is applied now.
+    let until = engine.applied().log_end().next_index();
     let mut tail = engine.tail(from);
     out.send(Chunk::Begin(begin(engine, from)), 0)?;
-    let (mut waiting, mut bytes, mut last) = (Vec::new(), 0, None);
+    let (mut buffered, mut bytes, mut last, mut chain) = (Vec::new(), 0, None, 0);
     loop {
-        let at_end = !follow && tail.position() >= until;
-        let next = if at_end {
-            TailNext::Closed
-        } else {
-            tail.next_within(if waiting.is_empty() { LOOK } else { Duration::ZERO })?
-        };
-        if let TailNext::Frame(frame) = &next {
-            last = Some((frame.log_id(), frame.chain()));
+        let timeout = if buffered.is_empty() { DISCONNECT_CHECK_INTERVAL } else { Duration::ZERO };
+        let next = if follow || tail.position() < until { tail.next_within(timeout)? } else { TailNext::Closed };
+        let (idle, closed) = (matches!(next, TailNext::TimedOut), matches!(next, TailNext::Closed));
+        if let TailNext::Frame(frame) = next {
+            (last, chain) = (Some(frame.log_id()), frame.chain());
             bytes += frame.frame_bytes();
+            buffered.push(frame);
         }
-        let (frame, goes_on) = match next {
-            TailNext::Frame(frame) => (Some(frame), true),
-            TailNext::TimedOut => (None, true),
-            TailNext::Closed => (None, false),
-        };
-        let nothing_more = frame.is_none();
-        waiting.extend(frame);
-        if nothing_more || bytes >= CHUNK_BYTES {
-            out.frames(&waiting)?;
-            waiting.clear();
+        if idle || closed || bytes >= CHUNK_BYTES {
+            out.frames(&buffered)?;
+            buffered.clear();
             bytes = 0;
             pin.advance(tail.position())?;
         }
         if out.sender.is_closed() {
-            return Err(Ended::Gone);
+            return Err(StreamAbort::Disconnected);
         }
-        if !goes_on {
-            let (last, chain) = last.map_or((None, 0), |(last, chain)| (Some(last), chain));
-            return end(out, last, chain);
+        if closed {
+            return out.end(last, chain);
         }
     }
 }

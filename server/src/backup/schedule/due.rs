@@ -1,4 +1,4 @@
-//! Whether a backup is due, and whether it is this node's to make: the table of [`super`], as functions of what is known.
+//! Decides whether a backup is due, and whether this node may claim it. Implements the table in [`super`].
 
 use std::time::Duration;
 
@@ -6,24 +6,25 @@ use calamus_proto::v1::RunKind;
 use tokio::time::Instant;
 
 use super::record::Record;
-use super::{LEADER_PATIENCE, LEASE, RETRY};
+use super::{LEADER_DELAY, LEASE, RETRY};
 use crate::backup::error::RunError;
-use crate::clock;
-use crate::settings::ScheduleSettings;
+use crate::config::file::ScheduleSettings;
+use crate::peer::clock;
 
-/// What a node knows of itself, and for how long it has seen what.
+/// A node that considers claiming a backup.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Standing {
+pub(super) struct Claimant {
     pub(super) raft_id: u64,
-    /// It leads, and there are other members.
+    /// Whether the node is the leader and has other members.
     pub(super) leads_others: bool,
-    /// For how long the record has not changed.
+    /// How long the record has been unchanged.
     pub(super) unchanged_for: Duration,
-    /// For how long a backup has been due.
+    /// How long the backup has been due.
     pub(super) due_for: Duration,
 }
 
-/// When this process last began a full backup that succeeded, began one of any kind, and failed.
+/// When this process started its last successful full backup and its last successful backup of any kind, and when it
+/// last failed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OwnTurns {
     full: Option<Instant>,
@@ -32,8 +33,8 @@ pub(super) struct OwnTurns {
 }
 
 impl OwnTurns {
-    pub(super) fn note(&mut self, kind: RunKind, began: Instant, made: &Result<(), RunError>) {
-        match made {
+    pub(super) fn note(&mut self, kind: RunKind, began: Instant, result: &Result<(), RunError>) {
+        match result {
             Ok(()) if kind == RunKind::Full => (self.full, self.success) = (Some(began), Some(began)),
             Ok(()) => self.success = Some(began),
             Err(RunError::Busy { .. } | RunError::Ending) => {}
@@ -42,7 +43,7 @@ impl OwnTurns {
     }
 }
 
-/// Which backup is due at this moment, in microseconds since 1970. A full one goes first: it is one of the other kind, too.
+/// The kind of backup that is due at `now_micros`. A full backup has priority, and also counts as an incremental one.
 pub(super) fn kind_due(schedule: ScheduleSettings, record: &Record, now_micros: u64, own: OwnTurns) -> Option<RunKind> {
     let passed = |agreed: Option<u64>, own: Option<Instant>, every: Duration| {
         let ages = [agreed.and_then(|since| clock::age(since, now_micros)), own.map(|since| since.elapsed())];
@@ -58,17 +59,17 @@ pub(super) fn kind_due(schedule: ScheduleSettings, record: &Record, now_micros: 
     due.then_some(RunKind::Incremental)
 }
 
-/// Whether a backup that is due is this node's to make.
-pub(super) fn is_ours(record: &Record, standing: Standing) -> bool {
+/// Whether this node may claim a due backup.
+pub(super) fn may_claim(record: &Record, claimant: Claimant) -> bool {
     match &record.running {
-        Some(running) => running.raft_id == standing.raft_id || standing.unchanged_for >= LEASE,
-        None => !standing.leads_others || standing.due_for >= LEADER_PATIENCE,
+        Some(running) => running.raft_id == claimant.raft_id || claimant.unchanged_for >= LEASE,
+        None => !claimant.leads_others || claimant.due_for >= LEADER_DELAY,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::record::Running;
+    use super::super::record::Claim;
     use super::*;
 
     const HOUR: u64 = 3_600_000_000;
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_one_goes_first_and_counts_for_the_other() {
+    fn a_full_backup_has_priority_and_counts_as_incremental() {
         let both = schedule(Some(10), Some(1));
         let after = |full: u64, success: u64| Record {
             full_micros: Some(full * HOUR),
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_is_tried_again_after_a_while() {
+    fn a_failed_backup_is_retried_after_a_delay() {
         let failed = Record { failed_micros: 100 * HOUR, ..Record::default() };
         let retry = u64::try_from(RETRY.as_micros()).unwrap();
         assert_eq!(kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry - 1, OwnTurns::default()), None);
@@ -118,28 +119,28 @@ mod tests {
 
     #[test]
     fn nodes_whose_clocks_disagree_make_one_backup_a_period_each() {
-        let of_the_other =
+        let other_node =
             Record { full_micros: Some(100 * HOUR), success_micros: Some(100 * HOUR), ..Record::default() };
         let mut own = OwnTurns::default();
         own.note(RunKind::Full, Instant::now(), &Ok(()));
         for hour in [1, 9_000] {
-            assert_eq!(kind_due(schedule(Some(10), Some(1)), &of_the_other, hour * HOUR, own), None);
+            assert_eq!(kind_due(schedule(Some(10), Some(1)), &other_node, hour * HOUR, own), None);
         }
     }
 
     #[test]
-    fn whose_it_is() {
+    fn claims_follow_the_table() {
         let by = |raft_id| Record {
-            running: Some(Running { raft_id, name: "x".to_owned(), renewed: 1 }),
+            running: Some(Claim { raft_id, name: "x".to_owned(), renewed: 1 }),
             ..Record::default()
         };
-        let nobody = Record::default();
+        let unclaimed = Record::default();
         let [short, long] = [Duration::ZERO, LEASE];
-        // The record, whether this node leads others, how long unchanged, how long due, whose it is.
+        // Columns: record, leads others, unchanged for, due for, may claim.
         let cases = [
-            (&nobody, false, short, short, true),
-            (&nobody, true, short, short, false),
-            (&nobody, true, short, LEADER_PATIENCE, true),
+            (&unclaimed, false, short, short, true),
+            (&unclaimed, true, short, short, false),
+            (&unclaimed, true, short, LEADER_DELAY, true),
             (&by(7), false, short, short, true),
             (&by(7), true, short, short, true),
             (&by(8), false, short, long, false),
@@ -148,8 +149,8 @@ mod tests {
             (&by(8), true, long, long, true),
         ];
         for (record, leads_others, unchanged_for, due_for, ours) in cases {
-            let standing = Standing { raft_id: 7, leads_others, unchanged_for, due_for };
-            assert_eq!(is_ours(record, standing), ours, "{record:?} {standing:?}");
+            let claimant = Claimant { raft_id: 7, leads_others, unchanged_for, due_for };
+            assert_eq!(may_claim(record, claimant), ours, "{record:?} {claimant:?}");
         }
     }
 }

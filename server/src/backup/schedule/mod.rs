@@ -1,137 +1,129 @@
-//! Backups by schedule: which node makes the next one is agreed in the log, not guessed.
+//! Scheduled backups. The nodes agree through the log on which of them takes the next one.
 //!
-//! Every node whose configuration gives a target a schedule looks once a second at what was agreed about that target: its
-//! [record](record::Record) in the tree `$backup`. If a backup is due and nobody makes one, it claims it, by a transaction that holds only
-//! if the record is still the one that it has read. So of several that try at once one gets it, whoever leads.
+//! Once a second, each node with a schedule for a target reads that target's [record](record::Record) in the tree
+//! `$backup`. If a backup is due and unclaimed, the node claims it with a compare-and-set transaction. Of several
+//! concurrent claims exactly one succeeds, whichever node leads.
 //!
-//! | the record says | this node | and then |
+//! | backup | this node | action |
 //! | --- | --- | --- |
-//! | nobody makes one, none is due | any | waits |
-//! | nobody makes one, one is due | follows, or is the only voter | claims it |
-//! | nobody makes one, one is due | leads others | claims it if nobody has for [`LEADER_PATIENCE`]: followers have more time |
-//! | another node makes one | any | claims it if the record has not changed for [`LEASE`]: that node is gone |
-//! | this node makes one, and it does not | any | claims it: it was started anew |
+//! | not due | any | wait |
+//! | due, unclaimed | a follower, or the only member | claim it |
+//! | due, unclaimed | the leader of other nodes | claim it after [`LEADER_DELAY`], because followers are less busy |
+//! | claimed by another node | any | claim it if the record is unchanged for [`LEASE`]: that node is gone |
+//! | claimed by this node, not running | any | claim it again: this node has restarted |
 //!
-//! Who makes one renews its claim every [`RENEW`], and stops the run when it could not for [`GIVE_UP`], counted from
-//! before the last renewal that was committed. Others count from after they have seen it, and longer: so by then it has
-//! stopped, without a common clock. (A request to the place that is under way at that moment may still arrive; a backup that was
-//! changed by somebody else is noticed, `calamus_engine::backup`.)
+//! The holder renews its claim every [`RENEW`]. It cancels the run [`GIVE_UP`] after *sending* its last committed
+//! renewal. Other nodes wait longer, and count from *seeing* that renewal. So the holder stops before another node
+//! starts, without synchronized clocks. A store request in flight may still arrive late; the engine detects a backup
+//! that another writer has changed.
 //!
-//! A backup that is dated in the future was made by a wrong clock, or is read by one: its age is unknown, so the next is due.
-//! Two nodes whose clocks disagree would then take turns without a pause. So each also counts from its own last turn, by its
-//! monotonic clock, and makes at most one backup a period.
+//! A backup dated in the future implies a wrong clock on its writer or its reader. Its age is unknown, so the next
+//! backup is due. Two nodes whose clocks disagree would then alternate without a pause. To prevent that, each node also
+//! measures the time since its own last turn with its monotonic clock, and takes at most one backup per period.
 //!
-//! A backup that fails is tried again after [`RETRY`], by whoever is first. A run that an operator has asked a node for is not
-//! disturbed: that node does not claim meanwhile. Records carry the cluster's id: what a restored database remembers of the
-//! old cluster's backups counts for nothing.
+//! Any node may retry a failed backup after [`RETRY`]. A node does not claim while it runs a manual backup. Records
+//! carry the cluster id, so a restored cluster ignores those of the old cluster.
 //!
-//! | file | what |
+//! | file | job |
 //! | --- | --- |
-//! | `record` | what is agreed, read and changed |
-//! | `due` | the table above, as a function |
+//! | `record` | reads and updates the replicated record |
+//! | `due` | the table above, as functions |
 //! | `turn` | one backup, from its claim to its result |
 
 mod due;
 pub mod record;
 mod turn;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use calamus_proto::v1::RunKind;
 use calamus_replication::{Leadership, Node};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use self::due::{OwnTurns, Standing, is_ours, kind_due};
-use self::record::Known;
+use self::due::{Claimant, OwnTurns, kind_due, may_claim};
+use self::record::VersionedRecord;
 use self::turn::Turn;
 use super::runs::Runs;
 use super::targets::Targets;
-use crate::clock::now_micros;
-use crate::settings::{BackupSettings, ScheduleSettings};
+use crate::config::file::{BackupSettings, ScheduleSettings};
+use crate::peer::clock::now_micros;
 
-/// How often a node looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long a leader of others leaves a backup that is due to them.
-pub const LEADER_PATIENCE: Duration = Duration::from_secs(10);
-/// A claim that has not changed for so long is abandoned.
+/// How often a node reads the records.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the leader leaves a due backup to its followers.
+pub const LEADER_DELAY: Duration = Duration::from_secs(10);
+#[doc(hidden)]
+#[deprecated(note = "use `LEADER_DELAY`")]
+pub use LEADER_DELAY as LEADER_PATIENCE;
+/// A claim that is unchanged for this long has expired.
 pub const LEASE: Duration = Duration::from_secs(60);
 /// How often a claim is renewed.
 pub const RENEW: Duration = Duration::from_secs(5);
-/// A run is stopped when its claim could not be renewed for so long.
+/// A run is cancelled if its claim cannot be renewed for this long.
 pub const GIVE_UP: Duration = Duration::from_secs(30);
-// Half of the time is for a run that is on its way to notice.
+// Half of the lease remains for a cancelled run to stop.
 const _: () = assert!(GIVE_UP.as_secs() * 2 <= LEASE.as_secs() && RENEW.as_secs() * 4 <= GIVE_UP.as_secs());
 
-/// How long after a failure a backup is tried again.
+/// The delay before a failed backup is retried.
 pub const RETRY: Duration = Duration::from_secs(60);
 
-/// What a node remembers of a target between two looks.
-struct Seen {
-    version: u64,
-    /// Since when the record is this version, as far as this node knows.
-    since: Instant,
-    /// Since when a backup is due that nobody makes.
+/// This node's local state for one scheduled target.
+#[derive(Default)]
+struct TargetTimers {
+    /// The record's version, and when this node first saw that version.
+    seen: Option<(u64, Instant)>,
+    /// When this node first found a backup due at that version.
     due_since: Option<Instant>,
     own: OwnTurns,
 }
 
-/// Makes backups by schedule for as long as the node runs.
+/// Takes scheduled backups until the node stops.
 pub async fn keep(node: &Node, settings: &BackupSettings, targets: &Targets, runs: &Runs) -> Infallible {
-    let scheduled: Vec<(&String, ScheduleSettings)> = settings
-        .targets
-        .iter()
-        .map(|(name, target)| (name, target.schedule()))
-        .filter(|(_, schedule)| schedule.is_set())
-        .collect();
+    let all = settings.targets.iter().map(|(name, target)| (name, target.schedule(), TargetTimers::default()));
+    let mut scheduled: Vec<_> = all.filter(|(_, schedule, _)| schedule.is_set()).collect();
     if scheduled.is_empty() {
         return std::future::pending().await;
     }
-    let mut seen: BTreeMap<&String, Seen> = BTreeMap::new();
-    let mut tick = tokio::time::interval(LOOK);
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        for (target, schedule) in &scheduled {
-            let Some(known) = Known::read(node, target).await else { continue };
-            let Some(kind) = look(node, *schedule, &known, seen.entry(*target)) else { continue };
+        for &mut (target, schedule, ref mut timers) in &mut scheduled {
+            let Some(known) = VersionedRecord::read(node, target).await else { continue };
+            let Some(kind) = timers.kind_to_claim(node, schedule, &known) else { continue };
             if runs.now().is_some() {
                 continue;
             }
             let began = Instant::now();
-            let Some(turn) = Turn::claim(node, target, kind, schedule.bytes_per_second, known).await else { continue };
-            info!(target, kind = kind.as_str_name(), "a scheduled backup begins");
-            let made = turn.take(node, targets, runs).await;
-            seen.entry(*target).and_modify(|seen| seen.own.note(kind, began, &made));
-            match made {
-                Ok(()) => info!(target, "the scheduled backup has ended"),
-                Err(error) => warn!(target, why = %error, "the scheduled backup has failed"),
+            let Some(turn) = Turn::claim(node, target, known).await else { continue };
+            info!(target, kind = kind.as_str_name(), "scheduled backup started");
+            let result = turn.take(targets, runs, kind, schedule.bytes_per_second).await;
+            timers.own.note(kind, began, &result);
+            match result {
+                Ok(()) => info!(target, "scheduled backup finished"),
+                Err(error) => warn!(target, why = %error, "scheduled backup failed"),
             }
         }
     }
 }
 
-/// Whether a backup is this node's to make now, and which.
-fn look(
-    node: &Node,
-    schedule: ScheduleSettings,
-    known: &Known,
-    seen: std::collections::btree_map::Entry<'_, &String, Seen>,
-) -> Option<calamus_proto::v1::RunKind> {
-    let now = Instant::now();
-    let seen =
-        seen.or_insert_with(|| Seen { version: known.version, since: now, due_since: None, own: OwnTurns::default() });
-    if seen.version != known.version {
-        *seen = Seen { version: known.version, since: now, due_since: None, own: seen.own };
+impl TargetTimers {
+    /// The kind of backup that this node should claim now, if any.
+    fn kind_to_claim(&mut self, node: &Node, schedule: ScheduleSettings, known: &VersionedRecord) -> Option<RunKind> {
+        let now = Instant::now();
+        if self.seen.is_some_and(|(version, _)| version != known.version) {
+            (self.seen, self.due_since) = (None, None);
+        }
+        let (_, seen_at) = *self.seen.get_or_insert((known.version, now));
+        let due = kind_due(schedule, &known.record, now_micros(), self.own)?;
+        let claimant = Claimant {
+            raft_id: node.engine().identity().raft_id.0,
+            leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1,
+            unchanged_for: now - seen_at,
+            due_for: now - *self.due_since.get_or_insert(now),
+        };
+        may_claim(&known.record, claimant).then_some(due)
     }
-    let due = kind_due(schedule, &known.record, now_micros(), seen.own)?;
-    let due_for = now - *seen.due_since.get_or_insert(now);
-    let standing = Standing {
-        raft_id: node.engine().identity().raft_id.0,
-        leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1,
-        unchanged_for: now - seen.since,
-        due_for,
-    };
-    is_ours(&known.record, standing).then_some(due)
 }

@@ -1,11 +1,7 @@
-//! What the nodes have agreed on about a target: an entry of the tree `$backup`, under the target's name.
+//! The replicated state of a scheduled target: a [`Record`] as JSON in the tree `$backup`, keyed by the target's name.
 //!
-//! ```text
-//! JSON (see [`Record`], whose fields stand in it by their names)
-//! ```
-//!
-//! It is changed only by transactions that hold if it is still the version that was read, so nobody overwrites what he has not
-//! seen. A node of an earlier version ignores what it does not know; a later one has defaults for what is missing.
+//! Every update is guarded by the version that was read, so no node overwrites a change that it has not seen. Unknown
+//! fields are ignored and missing fields have defaults, so different releases can share a record.
 
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
@@ -15,69 +11,72 @@ use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use serde::{Deserialize, Serialize};
 
-use crate::clock;
+use crate::peer::clock;
 
-/// The tree.
+#[doc(hidden)]
+#[deprecated(note = "use `Claim` and `VersionedRecord`")]
+pub use self::{Claim as Running, VersionedRecord as Known};
+
 const TREE: &str = "$backup";
 
-/// What is agreed about one target. Times are the wall clock of the node that wrote them, in microseconds since 1970.
+/// The state of one target. Times are in microseconds since 1970, by the clock of the node that wrote them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The cluster that it is about.
+    /// The cluster that wrote the record.
     pub cluster_id: String,
-    /// Who makes a backup now.
-    pub running: Option<Running>,
+    /// The current claim, if a backup is running.
+    pub running: Option<Claim>,
     /// When the newest full backup began.
     pub full_micros: Option<u64>,
     /// When the newest backup began.
     pub success_micros: Option<u64>,
-    /// The node that made it.
+    /// The node that took the newest backup.
     pub made_by: String,
     /// When the last attempt failed; 0 if it did not.
     pub failed_micros: u64,
-    /// Why it did.
+    /// The error of that attempt.
     pub error: String,
 }
 
-/// Who makes a backup.
+/// A node's claim to take the next backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Running {
-    /// Its raft id.
+pub struct Claim {
+    /// The node's raft id.
     pub raft_id: u64,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// How often the claim was renewed: others see that the record changes.
+    /// The number of renewals. Each one changes the record, which shows that the node is alive.
     pub renewed: u64,
 }
 
-/// A record, and the version of the entry that it was read from: 0 if there was none.
+/// A record with the version at which it was read.
 #[derive(Clone, Debug, Default)]
-pub struct Known {
-    /// What is agreed.
+pub struct VersionedRecord {
+    /// The record.
     pub record: Record,
-    /// The txn id that wrote it last.
+    /// The txn id of its last write; 0 if the entry does not exist.
     pub version: u64,
 }
 
-impl Known {
-    /// What this node knows of a target; `None` while it cannot be read.
-    pub async fn read(node: &Node, target: &str) -> Option<Known> {
+impl VersionedRecord {
+    /// Reads this node's local copy of a target's record. Returns `None` if the read fails.
+    pub async fn read(node: &Node, target: &str) -> Option<Self> {
         let (txn, _) = node.read(Consistency::Local).await.ok()?;
         let cluster_id = node.engine().identity().cluster_id.to_string();
         let entry = txn.get(TREE, target.as_bytes()).ok()?;
-        let Some(entry) = entry else { return Some(Known { record: fresh(cluster_id), version: 0 }) };
+        let Some(entry) = entry else { return Some(Self { record: fresh(cluster_id), version: 0 }) };
         let version = entry.version.0;
         let record = decode(&entry.value.to_vec().ok()?).filter(|record| record.cluster_id == cluster_id);
-        Some(Known { record: record.unwrap_or_else(|| fresh(cluster_id)), version })
+        Some(Self { record: record.unwrap_or_else(|| fresh(cluster_id)), version })
     }
 
-    /// Replaces the record, if it is still this one. Returns what is known then; `None` if somebody else has changed it.
+    /// Replaces the record if its version is unchanged. Returns the new version, or `None` after a concurrent update.
     ///
     /// # Errors
-    /// Not committed, or unknown: whoever reads next finds out.
-    pub async fn replace(&self, node: &Node, target: &str, record: Record) -> Result<Option<Known>, TxnError> {
+    /// If the transaction failed or its outcome is unknown. The next read shows the result.
+    pub async fn replace(&self, node: &Node, target: &str, record: Record) -> Result<Option<Self>, TxnError> {
         let key = bytes::Bytes::copy_from_slice(target.as_bytes());
         let unchanged = VersionCompare { operator: Operator::Equal.into(), version: self.version };
         let guard = Guard { tree: TREE.to_owned(), key: key.clone(), condition: Some(Condition::Version(unchanged)) };
@@ -88,8 +87,8 @@ impl Known {
             operations: vec![Operation { kind: Some(Kind::Put(put)) }],
             ..TxnRequest::default()
         };
-        let answer = node.system_txn(request).await?;
-        Ok(answer.guards_held.then_some(Known { record, version: answer.txn_id }))
+        let response = node.system_txn(request).await?;
+        Ok(response.guards_held.then_some(Self { record, version: response.txn_id }))
     }
 }
 
@@ -101,7 +100,7 @@ fn decode(bytes: &[u8]) -> Option<Record> {
     serde_json::from_slice(bytes).ok()
 }
 
-/// What is agreed about all targets, for the status of the cluster; nothing while it cannot be read.
+/// The state of all targets, for the cluster status. Unreadable records are omitted.
 pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
     let Ok((txn, _)) = node.read(Consistency::Local).await else { return Vec::new() };
     let cluster_id = node.engine().identity().cluster_id.to_string();
@@ -111,14 +110,14 @@ pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
     while let Ok(true) = at_entry {
         let record = cursor.value().to_vec().ok().and_then(|value| decode(&value));
         if let Some(record) = record.filter(|record| record.cluster_id == cluster_id) {
-            found.push(told(String::from_utf8_lossy(cursor.key()).into_owned(), record));
+            found.push(to_message(String::from_utf8_lossy(cursor.key()).into_owned(), record));
         }
         at_entry = cursor.next();
     }
     found
 }
 
-fn told(target: String, record: Record) -> ScheduledBackup {
+fn to_message(target: String, record: Record) -> ScheduledBackup {
     let seconds = |micros: u64| micros / 1_000_000;
     let age = |since: u64| clock::age(since, clock::now_micros()).map(|age| age.as_secs());
     ScheduledBackup {
@@ -137,10 +136,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_bytes_and_what_is_missing_or_new() {
+    fn golden_bytes_with_missing_and_unknown_fields() {
         let record = Record {
             cluster_id: "c".to_owned(),
-            running: Some(Running { raft_id: 7, name: "n2".to_owned(), renewed: 3 }),
+            running: Some(Claim { raft_id: 7, name: "n2".to_owned(), renewed: 3 }),
             success_micros: Some(5),
             ..Record::default()
         };

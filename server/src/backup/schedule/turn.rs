@@ -1,4 +1,4 @@
-//! One scheduled backup: claimed, made while the claim is renewed, its result noted.
+//! One scheduled backup: claim it, run it while renewing the claim, and record the result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,124 +9,111 @@ use calamus_replication::Node;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::record::{Known, Record, Running};
+use super::record::{Claim, Record, VersionedRecord};
 use super::{GIVE_UP, RENEW};
 use crate::backup::error::RunError;
-use crate::backup::runs::Runs;
+use crate::backup::runs::{Runs, work};
 use crate::backup::targets::Targets;
-use crate::backup::work::work;
-use crate::clock::now_micros;
+use crate::peer::clock::now_micros;
 
-/// How long the note of a result is tried: after that others find the claim abandoned, and the backup in its place.
-const NOTE_LIMIT: Duration = Duration::from_secs(20);
+/// How long to retry recording the result. After that the claim expires, and the next node finds the backup in the
+/// store.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long after a note that was not committed another is tried.
-const NOTE_AGAIN: Duration = Duration::from_millis(250);
+/// The delay between those retries.
+const RELEASE_RETRY: Duration = Duration::from_millis(250);
 
 /// A backup that this node has claimed.
-pub(super) struct Turn {
-    target: String,
-    kind: RunKind,
-    /// How much is copied at most.
-    bytes_per_second: Option<u64>,
-    known: Known,
-    /// Before the last renewal that was committed was sent.
+pub(super) struct Turn<'t> {
+    node: &'t Node,
+    target: &'t str,
+    known: VersionedRecord,
+    /// When the last committed renewal was sent.
     renewed_at: Instant,
     began_micros: u64,
 }
 
-/// How a run has ended: whether a full backup was made.
-type Made = Result<bool, RunError>;
+/// On success, whether the backup was a full one.
+type TurnResult = Result<bool, RunError>;
 
-impl Turn {
-    /// Claims the backup; `None` if somebody else was first, or nobody can be asked.
-    pub(super) async fn claim(
-        node: &Node,
-        target: &str,
-        kind: RunKind,
-        bytes_per_second: Option<u64>,
-        known: Known,
-    ) -> Option<Turn> {
+impl<'t> Turn<'t> {
+    /// Claims the backup. Returns `None` if another node was first, or the transaction failed.
+    pub(super) async fn claim(node: &'t Node, target: &'t str, known: VersionedRecord) -> Option<Self> {
         let (renewed_at, began_micros) = (Instant::now(), now_micros());
         let identity = node.engine().identity();
-        let running = Some(Running { raft_id: identity.raft_id.0, name: identity.name, renewed: 0 });
-        let record = Record { running, ..known.record.clone() };
-        match known.replace(node, target, record).await {
-            Ok(claimed) => Some(Turn {
-                target: target.to_owned(),
-                kind,
-                bytes_per_second,
-                known: claimed?,
-                renewed_at,
-                began_micros,
-            }),
+        let running = Some(Claim { raft_id: identity.raft_id.0, name: identity.name, renewed: 0 });
+        match known.replace(node, target, Record { running, ..known.record.clone() }).await {
+            Ok(claimed) => Some(Self { node, target, known: claimed?, renewed_at, began_micros }),
             Err(error) => {
-                warn!(target, why = %error, "a scheduled backup could not be claimed; trying on");
+                warn!(target, why = %error, "cannot claim a scheduled backup; retrying");
                 None
             }
         }
     }
 
-    /// Makes it, and notes the result.
-    pub(super) async fn take(mut self, node: &Node, targets: &Targets, runs: &Runs) -> Result<(), RunError> {
-        let made = self.make(node, targets, runs).await;
-        self.note(node, &made).await;
-        made.map(|_| ())
+    /// Runs the backup at no more than `rate` bytes per second, and records the result.
+    pub(super) async fn take(
+        mut self,
+        targets: &Targets,
+        runs: &Runs,
+        kind: RunKind,
+        rate: Option<u64>,
+    ) -> Result<(), RunError> {
+        let result = self.run(targets, runs, kind, rate).await;
+        self.release(&result).await;
+        result.map(|_| ())
     }
 
-    async fn make(&mut self, node: &Node, targets: &Targets, runs: &Runs) -> Made {
+    async fn run(&mut self, targets: &Targets, runs: &Runs, kind: RunKind, rate: Option<u64>) -> TurnResult {
         let lost = Arc::new(AtomicBool::new(false));
-        let unwanted = lost.clone();
-        let mut run = runs.begin(&self.target, self.kind, move || unwanted.load(Ordering::Relaxed))?;
-        let (engine, targets, target) = (node.engine().clone(), targets.clone(), self.target.clone());
-        let (kind, bytes_per_second) = (self.kind, self.bytes_per_second);
+        let cancelled = lost.clone();
+        let mut run = runs.begin(self.target, kind, move || cancelled.load(Ordering::Relaxed))?;
+        let (engine, targets, target) = (self.node.engine().clone(), targets.clone(), self.target.to_owned());
         let mut working = tokio::task::spawn_blocking(move || {
             let mut full = false;
-            let mut hear = |event: Event| {
+            let mut notify = |event: Event| {
                 if let Event::Done(done) = event {
                     full = done.backup.is_some_and(|backup| backup.kind() == BackupKind::Full);
                 }
             };
-            let backups = targets.open(&target, bytes_per_second);
-            let made = backups.and_then(|backups| work(&mut run, &engine, &backups, kind, Duration::ZERO, &mut hear));
-            if let Err(error) = &made {
-                run.failed(error);
-            }
-            made.map(|()| full)
+            let backups = targets.open(&target, rate);
+            let result =
+                backups.and_then(|backups| work(&mut run, &engine, &backups, kind, Duration::ZERO, &mut notify));
+            result.inspect_err(|error| run.failed(error)).map(|()| full)
         });
         loop {
             if let Ok(ended) = tokio::time::timeout(RENEW, &mut working).await {
                 return ended.unwrap_or(Err(RunError::Broken));
             }
-            if !self.renew(node).await {
+            if !self.renew().await {
                 lost.store(true, Ordering::Relaxed);
             }
         }
     }
 
-    /// Renews the claim. Returns whether the run may go on.
-    async fn renew(&mut self, node: &Node) -> bool {
+    /// Renews the claim. Returns whether the run may continue.
+    async fn renew(&mut self) -> bool {
         let asked_at = Instant::now();
         let mut record = self.known.record.clone();
         let Some(running) = &mut record.running else { return false };
         running.renewed += 1;
-        // What takes longer than this comes too late.
-        let renewing = tokio::time::timeout(RENEW, self.known.replace(node, &self.target, record));
+        // A slower renewal would overlap the next one.
+        let renewing = tokio::time::timeout(RENEW, self.known.replace(self.node, self.target, record));
         match renewing.await {
             Ok(Ok(Some(known))) => {
                 (self.known, self.renewed_at) = (known, asked_at);
                 true
             }
-            // Somebody else has it, or a renewal without an outcome was committed: then it is this node's still.
-            Ok(Ok(None)) => self.is_still_ours(node).await,
+            // Either another node took over, or an earlier renewal with an unknown outcome was committed.
+            Ok(Ok(None)) => self.is_still_ours().await,
             Ok(Err(_)) | Err(_) => self.renewed_at.elapsed() < GIVE_UP,
         }
     }
 
-    /// Looks at the record, after it was found changed.
-    async fn is_still_ours(&mut self, node: &Node) -> bool {
-        let own = node.engine().identity().raft_id.0;
-        match Known::read(node, &self.target).await {
+    /// Reads the record again after a version conflict.
+    async fn is_still_ours(&mut self) -> bool {
+        let own = self.node.engine().identity().raft_id.0;
+        match VersionedRecord::read(self.node, self.target).await {
             Some(known) if known.record.running.as_ref().is_some_and(|running| running.raft_id == own) => {
                 self.known = known;
                 self.renewed_at.elapsed() < GIVE_UP
@@ -135,31 +122,31 @@ impl Turn {
         }
     }
 
-    /// Notes the result, and gives the claim back.
-    async fn note(&mut self, node: &Node, made: &Made) {
-        let until = Instant::now() + NOTE_LIMIT;
+    /// Records the result and releases the claim.
+    async fn release(&mut self, result: &TurnResult) {
+        let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
             let mut record = Record { running: None, ..self.known.record.clone() };
-            match made {
+            match result {
                 Ok(full) => {
                     record.success_micros = Some(self.began_micros);
                     record.full_micros = if *full { Some(self.began_micros) } else { record.full_micros };
-                    record.made_by = node.engine().identity().name;
+                    record.made_by = self.node.engine().identity().name;
                     (record.failed_micros, record.error) = (0, String::new());
                 }
-                // An operator was faster, or the node ends: that is no failure of the place.
+                // A manual run was first, or the node is shutting down. Neither is a failure of the target.
                 Err(RunError::Busy { .. } | RunError::Ending) => {}
                 Err(error) => (record.failed_micros, record.error) = (now_micros(), error.to_string()),
             }
-            let noted = self.known.replace(node, &self.target, record).await;
-            if matches!(noted, Ok(Some(_))) || (matches!(noted, Ok(None)) && !self.is_still_ours(node).await) {
+            let recorded = self.known.replace(self.node, self.target, record).await;
+            if matches!(recorded, Ok(Some(_))) || (matches!(recorded, Ok(None)) && !self.is_still_ours().await) {
                 return;
             }
             if Instant::now() >= until {
-                warn!(target = self.target, "the result of a scheduled backup could not be noted");
+                warn!(target = self.target, "the result of a scheduled backup could not be recorded");
                 return;
             }
-            tokio::time::sleep(NOTE_AGAIN).await;
+            tokio::time::sleep(RELEASE_RETRY).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How far a long work on backups is, for a person who waits: a bar on stderr.
+//! A progress bar on stderr for backups, restores and verification.
 
 use std::io::IsTerminal;
 use std::ops::ControlFlow;
@@ -9,41 +9,41 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::backup::describe;
 
-/// A bar, if somebody is there to see it.
+/// A progress bar. It is cleared on drop.
 pub struct Bar(ProgressBar);
 
 impl Bar {
-    /// Shows nothing where stderr is no terminal, or nobody wants it.
+    /// The bar is hidden unless `wanted` is set and stderr is a terminal.
     #[must_use]
     pub fn new(wanted: bool) -> Self {
         if !wanted || !std::io::stderr().is_terminal() {
             return Self(ProgressBar::hidden());
         }
-        let style = ProgressStyle::with_template("{msg} [{bar:32}] {bytes}/{total_bytes}  {elapsed} gone");
+        let style = ProgressStyle::with_template("{msg} [{bar:32}] {bytes}/{total_bytes}  {elapsed} elapsed");
         Self(ProgressBar::new(0).with_style(style.expect("the template is well formed").progress_chars("=> ")))
     }
 
-    /// Shows how far it is. Never ends the work.
+    /// A progress callback for the engine. It never cancels.
     pub fn show(&self, at: BackupProgress) -> ControlFlow<()> {
-        self.told(&describe::progress(&at));
+        self.update(&describe::progress(&at));
         ControlFlow::Continue(())
     }
 
-    /// Shows what a node says of how far it is.
-    pub fn told(&self, at: &v1::BackupProgress) {
+    /// Shows a progress message.
+    pub fn update(&self, at: &v1::BackupProgress) {
         self.0.set_length(at.total_bytes);
         self.0.set_position(at.done_bytes);
         let left = at.left_seconds.map_or_else(|| "?".to_owned(), |left| format!("{left}"));
-        let rate = super::super::table::bytes(at.bytes_per_second);
-        self.0.set_message(format!("{}, {rate}/s, {left} s to go", at.stage));
+        let rate = crate::cli::table::bytes(at.bytes_per_second);
+        self.0.set_message(format!("{}, {rate}/s, {left} s left", at.stage));
     }
 
-    /// Shows words in place of numbers.
-    pub fn say(&self, words: String) {
-        self.0.set_message(words);
+    /// Replaces the text next to the bar.
+    pub fn set_message(&self, text: String) {
+        self.0.set_message(text);
     }
 
-    /// Writes a line above the bar, or to stderr where there is none.
+    /// Writes a line to stderr, above the bar.
     pub fn line(&self, line: &str) {
         self.0.suspend(|| eprintln!("{line}"));
     }

@@ -1,28 +1,26 @@
-//! `calamus backup`: looking after backups in a place, which needs no node, and making them, which one does.
+//! `calamus backup`: takes and manages backups.
 //!
-//! | file | what |
+//! | file | job |
 //! | --- | --- |
-//! | `list`, `verify`, `expire` | what needs no node |
-//! | `run`, `node` | asking a node for a backup |
-//! | `bar`, `words` | progress, tables and JSON that these and `calamus restore` share |
+//! | `run` | `full`, `incremental`, `follow` and `status`, which call a node |
+//! | `manage` | `list`, `verify` and `expire`, which need no node |
+//! | `bar`, `words` | progress, tables and JSON, shared with `calamus restore` |
 //!
-//! Exit codes are those of `calamus check`: 4 when something is there and cannot be relied on.
+//! As with `calamus check`, exit code 4 means that damage was found.
 
 pub mod bar;
-mod expire;
-mod list;
-mod node;
+mod manage;
 mod run;
-mod verify;
 pub mod words;
 
 use calamus_engine::backup::{BackupOptions, Backups};
+use calamus_proto::v1::RunKind;
 use clap::{Args, Subcommand};
 
 use super::{Exit, Failure};
-use crate::backup::place::PlaceUrl;
+use crate::backup::targets::PlaceUrl;
 
-/// Makes backups and looks after them. `calamus restore` makes a new cluster from one.
+/// Takes and manages backups. `calamus restore` creates a new cluster from a backup.
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     #[command(subcommand)]
@@ -31,43 +29,42 @@ pub struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
-    /// Makes a full backup of a running node: pages, and the frames that belong to them. Goes on with one that was interrupted.
+    /// Takes a full backup of a running node. Resumes an interrupted one.
     Full(run::RunArgs),
-    /// Archives what was committed since the newest backup. Where no increment can follow it, makes a full one and says why.
+    /// Archives the commits since the newest backup. If that is not possible, takes a full backup and reports why.
     Incremental(run::RunArgs),
-    /// Archives what is committed as it is committed, until it is interrupted; makes full backups where they are due.
+    /// Archives commits continuously until interrupted. Takes full backups when they are due.
     Follow(run::FollowArgs),
-    /// Shows what a node does about backups: what runs, how the last run ended, how old the newest backup of each target is.
-    Status(run::StatusArgs),
-    /// Shows the backups in a place. Reads manifests only. Exit code 4: something there cannot be relied on.
-    List(list::ListArgs),
-    /// Reads every byte of the backups in a place. Exit code 0: sound; 4: something cannot be relied on; 1: it cannot be read.
-    Verify(verify::VerifyArgs),
-    /// Removes backups that are not to be kept: whole chains, oldest first, never the newest.
-    Expire(expire::ExpireArgs),
+    /// Shows a node's current run, the result of its last run, and the newest backup of each target.
+    Status(run::NodeArgs),
+    /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found.
+    List(manage::ListArgs),
+    /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged; 1: unreadable.
+    Verify(manage::VerifyArgs),
+    /// Removes old backups: whole chains, oldest first. Always keeps the newest chain.
+    Expire(manage::ExpireArgs),
 }
 
-/// Runs one of them.
+/// Runs the subcommand.
 pub fn run(args: BackupArgs) -> Result<Exit, Failure> {
     match args.command {
-        BackupCommand::Full(args) => run::full(&args),
-        BackupCommand::Incremental(args) => run::incremental(&args),
-        BackupCommand::Follow(args) => run::follow(&args),
+        BackupCommand::Full(args) => run::run(&args, RunKind::Full, 0),
+        BackupCommand::Incremental(args) => run::run(&args, RunKind::Incremental, 0),
+        BackupCommand::Follow(args) => run::run(&args.run, RunKind::Follow, args.every * 1000),
         BackupCommand::Status(args) => run::status(&args),
-        BackupCommand::List(args) => list::run(&args),
-        BackupCommand::Verify(args) => verify::run(&args),
-        BackupCommand::Expire(args) => expire::run(&args),
+        BackupCommand::List(args) => manage::list(&args),
+        BackupCommand::Verify(args) => manage::verify(&args),
+        BackupCommand::Expire(args) => manage::expire(&args),
     }
 }
 
-/// The backups in a place.
+/// Opens the backups in a location.
 ///
 /// # Errors
-/// When the environment does not say how to reach it.
+/// See [`PlaceUrl::open`].
 pub fn open(place: &PlaceUrl) -> Result<Backups, Failure> {
     Ok(Backups::new(place.open()?, BackupOptions::default()))
 }
 
-/// What to do about a place that cannot be read.
-pub const CHECK_PLACE: &str =
-    "check the URL, the permissions there, and for a bucket the AWS_ variables in the environment";
+/// The advice for an unreadable location.
+pub const CHECK_PLACE: &str = "check the URL, the permissions and, for a bucket, the AWS_ environment variables";

@@ -1,30 +1,36 @@
-//! `calamus backup full|incremental|follow|status`: asking a node.
+//! `calamus backup full|incremental|follow|status`: these commands call a node.
 //!
-//! The node does the work, in the target that its configuration names. It ends when this process does: what an interrupted
-//! full backup has written is gone on with by the next, and one that follows saves what it has read.
+//! The node writes to a target from its own configuration. The run ends when this process does. An interrupted full
+//! backup resumes with the next run, and a continuous backup saves the frames that it has read.
 
 use std::time::Duration;
 
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::backup_event::Event;
-use calamus_proto::v1::{
-    BackupDone, BackupEvent, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind,
-};
+use calamus_proto::v1::{BackupDone, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind};
 use clap::Args;
 use serde_json::{Value, json};
-use tonic::{Status, Streaming};
+use tonic::Status;
+use tonic::transport::Channel;
 
 use super::bar::Bar;
-use super::{node, words};
+use super::words::{self, non_empty};
 use crate::cli::common::{print, stdout_failed, write};
 use crate::cli::{Endpoint, Exit, Failure, block_on, table};
+use crate::peer;
 
-/// How long a status may take: the node looks at every target, and a bucket that does not answer is asked again for a while.
-const STATUS_LIMIT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Generous, because the node lists every target and retries an unresponsive bucket.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Which node, and which of its targets.
+/// The advice for a failed request.
+pub const CHECK_STATUS: &str = "`calamus backup status --node HOST:PORT` shows the node's targets and its current run";
+
+/// Options of all commands that call a node.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// The node that makes the backup, HOST:PORT. A follower is as good as the leader.
+    /// The node that takes the backup. It may be a follower or the leader.
     #[arg(long, value_name = "HOST:PORT")]
     node: Endpoint,
     /// Print JSON.
@@ -38,7 +44,7 @@ pub struct RunArgs {
     /// The target, by its name in the node's configuration.
     #[arg(long, value_name = "NAME")]
     target: String,
-    /// Copy at most so many MiB a second.
+    /// Copy at most this many MiB per second.
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     limit_mib_s: Option<u32>,
     #[command(flatten)]
@@ -49,91 +55,65 @@ pub struct RunArgs {
 #[derive(Debug, Args)]
 pub struct FollowArgs {
     #[command(flatten)]
-    run: RunArgs,
-    /// Archive what is committed at most so many seconds later.
+    pub run: RunArgs,
+    /// Archive each commit within this many seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=86_400))]
-    every: u32,
+    pub every: u32,
 }
 
-/// Options of `backup status`.
-#[derive(Debug, Args)]
-pub struct StatusArgs {
-    #[command(flatten)]
-    node: NodeArgs,
+/// Connects to a node's `Backup` service.
+pub async fn connect(address: &Endpoint) -> Result<BackupClient<Channel>, Status> {
+    let channel = peer::channel(address.as_str(), CONNECT_TIMEOUT).await?;
+    Ok(BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// `backup full`
-pub fn full(args: &RunArgs) -> Result<Exit, Failure> {
-    run(args, RunKind::Full, 0)
-}
-
-/// `backup incremental`
-pub fn incremental(args: &RunArgs) -> Result<Exit, Failure> {
-    run(args, RunKind::Incremental, 0)
-}
-
-/// `backup follow`
-pub fn follow(args: &FollowArgs) -> Result<Exit, Failure> {
-    run(&args.run, RunKind::Follow, args.every * 1000)
-}
-
-/// `backup status`
-pub fn status(args: &StatusArgs) -> Result<Exit, Failure> {
-    let what = format!("cannot get the backup status of {}", args.node.node);
-    let found = block_on(async {
-        let mut client = node::connect(&args.node.node).await?;
-        let limited = tokio::time::timeout(STATUS_LIMIT, client.status(BackupStatusRequest {})).await;
-        limited
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer")))
-            .map(tonic::Response::into_inner)
+/// Runs `backup status`.
+pub fn status(args: &NodeArgs) -> Result<Exit, Failure> {
+    let what = format!("cannot get the backup status of {}", args.node);
+    let response = block_on(async {
+        let mut client = connect(&args.node).await?;
+        let response = tokio::time::timeout(STATUS_TIMEOUT, client.status(BackupStatusRequest {})).await;
+        response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node does not respond")))
     });
-    let found = found.map_err(|error| Failure::new(what, error.message(), ""))?;
-    print(if args.node.json { words::document(&status_json(&found)) } else { status_text(&found) }, Exit::Done)
+    let found = response.map_err(|error| Failure::new(what, error.message(), ""))?.into_inner();
+    print(if args.json { words::document(&status_json(&found)) } else { status_text(&found) }, Exit::Done)
 }
 
-fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure> {
-    let what = format!("cannot make a backup of {} in `{}`", args.node.node, args.target);
+/// Starts a run on the node, and shows its events until it ends.
+pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure> {
+    let NodeArgs { ref node, json } = args.node;
     let request = RunBackupRequest {
         target: args.target.clone(),
         kind: kind.into(),
         bytes_per_second: args.limit_mib_s.map_or(0, |mib| u64::from(mib) << 20),
         every_ms,
     };
+    let failed = |error: Status| {
+        if json {
+            let _ = write(format!("{}\n", json!({ "error": error.message() })).as_bytes());
+        }
+        Failure::new(format!("cannot back up {node} to `{}`", args.target), error.message(), CHECK_STATUS)
+    };
     block_on(async {
-        let failed = |error: Status| {
-            if args.node.json {
-                let _ = write(format!("{}\n", json!({ "error": error.message() })).as_bytes());
+        let mut client = connect(node).await.map_err(failed)?;
+        let mut events = client.run(request).await.map_err(failed)?.into_inner();
+        let bar = Bar::new(!json);
+        while let Some(message) = events.message().await.map_err(failed)? {
+            match message.event {
+                Some(Event::Progress(at)) => bar.update(&at),
+                Some(Event::Done(done)) if json => emit(format!("{}\n", done_json(&done)))?,
+                Some(Event::Done(done)) => emit(done_text(&done))?,
+                Some(Event::Saved(saved)) if json => emit(format!("{}\n", json!({ "saved_txn": saved.txn_id })))?,
+                Some(Event::Saved(saved)) => bar.set_message(format!("archived up to txn {}", saved.txn_id)),
+                Some(Event::Trouble(trouble)) => bar.line(&format!("calamus: retrying: {}", trouble.message)),
+                None => {}
             }
-            Failure::new(what.clone(), error.message(), node::NEXT)
-        };
-        let mut client = node::connect(&args.node.node).await.map_err(failed)?;
-        let events = client.run(request).await.map_err(failed)?.into_inner();
-        show(args, events).await?.map_err(failed)?;
+        }
         Ok(Exit::Done)
     })
 }
 
-/// Shows events until they end. A failure of the outer kind is one of stdout.
-async fn show(args: &RunArgs, mut events: Streaming<BackupEvent>) -> Result<Result<(), Status>, Failure> {
-    let bar = Bar::new(!args.node.json);
-    loop {
-        let event = match events.message().await {
-            Ok(Some(event)) => event.event,
-            Ok(None) => return Ok(Ok(())),
-            Err(error) => return Ok(Err(error)),
-        };
-        match event {
-            Some(Event::Progress(at)) => bar.told(&at),
-            Some(Event::Done(done)) => say(if args.node.json { done_json(&done) } else { done_text(&done) })?,
-            Some(Event::Saved(saved)) if args.node.json => say(format!("{}\n", json!({ "saved_txn": saved.txn_id })))?,
-            Some(Event::Saved(saved)) => bar.say(format!("archived up to txn {}", saved.txn_id)),
-            Some(Event::Trouble(trouble)) => bar.line(&format!("calamus: trying on: {}", trouble.message)),
-            None => {}
-        }
-    }
-}
-
-fn say(text: String) -> Result<(), Failure> {
+fn emit(text: String) -> Result<(), Failure> {
     write(text.as_bytes()).map_err(|error| stdout_failed(&error).with_exit(Exit::Unknown))
 }
 
@@ -146,27 +126,22 @@ fn done_text(done: &BackupDone) -> String {
         text += &format!("it is a full one: {}\n", done.full_because);
     }
     if done.resumed {
-        text += "it went on where an interrupted one was\n";
+        text += "resumed an interrupted backup\n";
     }
     if !done.begun_anew_because.is_empty() {
-        text += &format!("an interrupted one was not gone on with: {}\n", done.begun_anew_because);
+        text += &format!("started from the beginning: {}\n", done.begun_anew_because);
     }
     text
 }
 
-fn done_value(done: &BackupDone) -> Value {
-    let word = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+fn done_json(done: &BackupDone) -> Value {
     json!({
-        "backup": done.backup.as_ref().map(words::backup_json), "full_because": word(&done.full_because),
-        "resumed": done.resumed, "begun_anew_because": word(&done.begun_anew_because),
+        "backup": done.backup.as_ref().map(words::backup_json), "full_because": non_empty(&done.full_because),
+        "resumed": done.resumed, "begun_anew_because": non_empty(&done.begun_anew_because),
     })
 }
 
-fn done_json(done: &BackupDone) -> String {
-    format!("{}\n", done_value(done))
-}
-
-fn kind_word(kind: RunKind) -> &'static str {
+fn kind_name(kind: RunKind) -> &'static str {
     match kind {
         RunKind::Full => "full",
         RunKind::Incremental => "incremental",
@@ -202,7 +177,7 @@ fn status_text(found: &BackupStatusResponse) -> String {
     text += &found.running.as_ref().map_or_else(|| "nothing runs\n".to_owned(), running_text);
     if let Some(last) = &found.last {
         let how = if last.error.is_empty() { "done" } else { &last.error };
-        let (at, kind) = (words::moment(last.ended_at * 1_000_000), kind_word(last.kind()));
+        let (at, kind) = (words::moment(last.ended_at * 1_000_000), kind_name(last.kind()));
         text += &format!("the last run, {kind} to {}, ended at {at}: {how}\n", last.target);
     }
     text
@@ -212,11 +187,11 @@ fn running_text(run: &BackupRun) -> String {
     let at = match (&run.saved, &run.progress) {
         (_, Some(at)) => format!("{} of {}", table::bytes(at.done_bytes), table::bytes(at.total_bytes)),
         (Some(saved), None) => format!("archived up to txn {}", saved.txn_id),
-        (None, None) => "it begins".to_owned(),
+        (None, None) => "starting".to_owned(),
     };
-    let trouble = if run.trouble.is_empty() { String::new() } else { format!("; trying on: {}", run.trouble) };
+    let trouble = if run.trouble.is_empty() { String::new() } else { format!("; retrying: {}", run.trouble) };
     let since = words::moment(run.since * 1_000_000);
-    format!("{} to {} runs since {since}: {at}{trouble}\n", kind_word(run.kind()), run.target)
+    format!("{} to {} runs since {since}: {at}{trouble}\n", kind_name(run.kind()), run.target)
 }
 
 fn status_json(found: &BackupStatusResponse) -> Value {
@@ -224,22 +199,22 @@ fn status_json(found: &BackupStatusResponse) -> Value {
         json!({
             "name": target.name, "url": target.url, "newest": target.newest.as_ref().map(words::backup_json),
             "age_seconds": target.age_seconds, "problems": target.problems,
-            "error": Some(&target.error).filter(|error| !error.is_empty()),
+            "error": non_empty(&target.error),
         })
     });
     let running = found.running.as_ref().map(|run| {
         json!({
-            "target": run.target, "kind": kind_word(run.kind()), "since": words::moment(run.since * 1_000_000),
+            "target": run.target, "kind": kind_name(run.kind()), "since": words::moment(run.since * 1_000_000),
             "done_bytes": run.progress.as_ref().map(|at| at.done_bytes),
             "total_bytes": run.progress.as_ref().map(|at| at.total_bytes),
             "saved_txn": run.saved.as_ref().map(|saved| saved.txn_id),
-            "trouble": Some(&run.trouble).filter(|trouble| !trouble.is_empty()),
+            "trouble": non_empty(&run.trouble),
         })
     });
     let last = found.last.as_ref().map(|last| {
         json!({
-            "target": last.target, "kind": kind_word(last.kind()), "ended_at": words::moment(last.ended_at * 1_000_000),
-            "error": Some(&last.error).filter(|error| !error.is_empty()), "done": last.done.as_ref().map(done_value),
+            "target": last.target, "kind": kind_name(last.kind()), "ended_at": words::moment(last.ended_at * 1_000_000),
+            "error": non_empty(&last.error), "done": last.done.as_ref().map(done_json),
         })
     });
     json!({ "node": found.node, "targets": targets.collect::<Vec<_>>(), "running": running, "last": last })

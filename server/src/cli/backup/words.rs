@@ -1,4 +1,4 @@
-//! Backups for people, and as JSON.
+//! Formats backups as text and as JSON.
 
 use calamus_proto::v1::{BackupInfo, BackupKind, ListBackupsResponse};
 use chrono::{DateTime, SecondsFormat};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cli::table::{self, position};
 
-/// A moment as RFC 3339 writes it, from microseconds since 1970.
+/// Formats microseconds since 1970 as RFC 3339.
 #[must_use]
 pub fn moment(micros: u64) -> String {
     let moment = i64::try_from(micros).ok().and_then(DateTime::from_timestamp_micros);
@@ -14,18 +14,22 @@ pub fn moment(micros: u64) -> String {
         .map_or_else(|| format!("{micros} us since 1970"), |moment| moment.to_rfc3339_opts(SecondsFormat::Micros, true))
 }
 
-/// Microseconds since 1970 of a moment as RFC 3339 writes it.
+/// Parses an RFC 3339 time into microseconds since 1970.
 ///
 /// # Errors
-/// When it is none, or one before 1970.
+/// If the text is malformed, or the time is before 1970.
 pub fn parse_moment(text: &str) -> Result<u64, String> {
-    let moment = DateTime::parse_from_rfc3339(text).map_err(|error| {
-        format!("{error}; a moment is written as 2026-11-26T22:22:54Z or 2026-11-26T23:22:54.5+01:00")
-    })?;
-    u64::try_from(moment.timestamp_micros()).map_err(|_| "there are no backups of before 1970".to_owned())
+    let moment = DateTime::parse_from_rfc3339(text)
+        .map_err(|error| format!("{error}; write a time as 2026-11-26T22:22:54Z or 2026-11-26T23:22:54.5+01:00"))?;
+    u64::try_from(moment.timestamp_micros()).map_err(|_| "the time must not be before 1970".to_owned())
 }
 
-/// What a backup holds, in a word.
+/// Maps an unset protocol string to JSON `null`.
+pub fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+/// The name of a backup's kind.
 #[must_use]
 pub fn kind(backup: &BackupInfo) -> &'static str {
     match backup.kind() {
@@ -35,21 +39,15 @@ pub fn kind(backup: &BackupInfo) -> &'static str {
     }
 }
 
-/// One backup in a line.
+/// A one-line summary of a backup.
 #[must_use]
 pub fn line(backup: &BackupInfo) -> String {
-    format!(
-        "{} backup {}: txn {}, as of {}, {} in {} parts",
-        kind(backup),
-        backup.id,
-        backup.end_txn,
-        moment(backup.as_of_micros),
-        table::bytes(backup.stored_bytes),
-        backup.parts
-    )
+    let BackupInfo { id, end_txn, parts, .. } = backup;
+    let (as_of, size) = (moment(backup.as_of_micros), table::bytes(backup.stored_bytes));
+    format!("{} backup {id}: txn {end_txn}, as of {as_of}, {size} in {parts} parts", kind(backup))
 }
 
-/// Everything in a place, for people.
+/// A listing as a table.
 #[must_use]
 pub fn list(found: &ListBackupsResponse) -> String {
     let mut rows = table::new(&["backup", "kind", "as of", "txn", "log", "pages", "frames", "bytes", "stored"]);
@@ -69,7 +67,7 @@ pub fn list(found: &ListBackupsResponse) -> String {
     }
     let mut text = if found.chains.is_empty() { "there is no backup\n".to_owned() } else { format!("{rows}\n") };
     for left in &found.leftovers {
-        let what = if left.expired { "is being removed" } else { "was interrupted; the next full one goes on with it" };
+        let what = if left.expired { "is being removed" } else { "was interrupted; the next full backup resumes it" };
         text += &format!("LEFT {} ({}) {what}\n", left.id, table::bytes(left.bytes));
     }
     for problem in &found.problems {
@@ -84,7 +82,7 @@ pub fn backup_json(backup: &BackupInfo) -> Value {
     let at =
         |at: &Option<calamus_proto::v1::Position>| at.as_ref().map(|at| json!({ "term": at.term, "index": at.index }));
     json!({
-        "id": backup.id, "kind": kind(backup), "parent": Some(&backup.parent).filter(|parent| !parent.is_empty()),
+        "id": backup.id, "kind": kind(backup), "parent": non_empty(&backup.parent),
         "sealed": backup.sealed, "database_id": backup.database_id, "cluster_id": backup.cluster_id,
         "timeline": backup.timeline, "start": at(&backup.start), "end": at(&backup.end), "end_txn": backup.end_txn,
         "end_time": moment(backup.end_wall_micros), "end_digest": backup.end_digest,
@@ -93,12 +91,12 @@ pub fn backup_json(backup: &BackupInfo) -> Value {
     })
 }
 
-/// What cannot be relied on, as JSON.
+/// One problem as JSON.
 pub fn problem_json(id: &str, object: &str, what: &str) -> Value {
     json!({ "backup": id, "object": object, "what": what })
 }
 
-/// Everything in a place, as JSON.
+/// A listing as JSON.
 #[must_use]
 pub fn list_json(found: &ListBackupsResponse) -> Value {
     let chains = found.chains.iter().map(|chain| chain.backups.iter().map(backup_json).collect::<Vec<_>>());
@@ -111,7 +109,7 @@ pub fn list_json(found: &ListBackupsResponse) -> Value {
     })
 }
 
-/// A document for a program.
+/// Pretty-prints JSON with a final newline.
 #[must_use]
 pub fn document(value: &Value) -> String {
     format!("{}\n", serde_json::to_string_pretty(value).expect("a value is always JSON"))
@@ -122,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_read_as_it_is_written() {
+    fn times_round_trip() {
         let micros = 1_795_731_774_123_456;
         assert_eq!(moment(micros), "2026-11-26T22:22:54.123456Z");
         assert_eq!(parse_moment(&moment(micros)), Ok(micros));

@@ -1,0 +1,192 @@
+//! `calamus backup list|verify|expire`: these commands access a backup location directly.
+//!
+//! `list` can also ask a node, for operators who have no access to the location.
+
+use std::io::{Write, stderr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_engine::backup::{BackupId, ChainError, ExpireReport, Keep, RestoreOptions, VerifyReport};
+use calamus_engine::{Disk, RealDisk};
+use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
+use clap::Args;
+use serde_json::json;
+
+use super::bar::Bar;
+use super::run::{CHECK_STATUS, connect};
+use super::{CHECK_PLACE, open, words};
+use crate::backup::describe;
+use crate::backup::targets::PlaceUrl;
+use crate::cli::common::print;
+use crate::cli::{Endpoint, Exit, Failure, block_on, table};
+use crate::peer::clock;
+
+/// Options of `backup list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL", required_unless_present = "node", conflicts_with = "node")]
+    at: Option<PlaceUrl>,
+    /// Ask this node to list the backups in its --target.
+    #[arg(long, value_name = "HOST:PORT", requires = "target")]
+    node: Option<Endpoint>,
+    /// The target, by its name in the node's configuration.
+    #[arg(long, value_name = "NAME", requires = "node")]
+    target: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs `backup list`.
+pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
+    let found = match (&args.at, &args.node, &args.target) {
+        (Some(at), ..) => describe::catalog(&open(at)?.list().map_err(|error| unreadable(at, &error))?),
+        (None, Some(node), Some(target)) => of_target(node, target)?,
+        _ => unreachable!("clap requires --at, or --node with --target"),
+    };
+    let text = if args.json { words::document(&words::list_json(&found)) } else { words::list(&found) };
+    print(text, if found.problems.is_empty() { Exit::Done } else { Exit::No })
+}
+
+fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Failure> {
+    let request = ListBackupsRequest { target: target.to_owned() };
+    let found = block_on(async { connect(address).await?.list(request).await });
+    found.map(tonic::Response::into_inner).map_err(|error| {
+        let what = format!("cannot list the backups of {address} in `{target}`");
+        Failure::new(what, error.message(), CHECK_STATUS)
+    })
+}
+
+fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
+    Failure::new(format!("cannot read the backups at {at}"), error, CHECK_PLACE)
+}
+
+/// Options of `backup verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL")]
+    at: PlaceUrl,
+    /// Also restore each chain and check the result. Needs free space for one restored database.
+    #[arg(long)]
+    deep: bool,
+    /// The directory in which --deep creates its temporary restore. Defaults to the system's temporary directory.
+    #[arg(long, requires = "deep", value_name = "DIR")]
+    scratch: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs `backup verify`.
+pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
+    let backups = open(&args.at)?;
+    let bar = Bar::new(!args.json);
+    let failed = |error| Failure::new(format!("cannot verify the backups at {}", args.at), error, CHECK_PLACE);
+    let report = if args.deep {
+        let parent = args.scratch.clone().unwrap_or_else(std::env::temp_dir);
+        let scratch = tempfile::Builder::new().prefix("calamus-verify-").tempdir_in(&parent).map_err(|error| {
+            let what = format!("cannot create a directory in {}", parent.display());
+            Failure::new(what, error, "choose another directory with --scratch")
+        })?;
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let directory = scratch.path().join("restored");
+        backups.verify_deep(&disk, &directory, &RestoreOptions::default(), &mut |at| bar.show(at)).map_err(failed)?
+    } else {
+        backups.verify(&mut |at| bar.show(at)).map_err(failed)?
+    };
+    drop(bar);
+    let text = if args.json { verify_json(args, &report) } else { verify_text(args, &report) };
+    print(text, if report.is_sound() { Exit::Done } else { Exit::No })
+}
+
+fn verify_text(args: &VerifyArgs, report: &VerifyReport) -> String {
+    let mut lines: Vec<_> =
+        report.problems.iter().map(|problem| format!("PROBLEM {}: {}", problem.object, problem.what)).collect();
+    let how = if args.deep { "read, restored and checked" } else { "read" };
+    lines.push(format!("{} backups of {} {how}", report.backups, table::bytes(report.stored_bytes)));
+    lines.push(if report.is_sound() { "sound" } else { "NOT sound" }.to_owned());
+    lines.join("\n") + "\n"
+}
+
+fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> String {
+    let problems = report.problems.iter();
+    let problems = problems.map(|problem| words::problem_json(problem.id.as_str(), &problem.object, &problem.what));
+    words::document(&json!({
+        "sound": report.is_sound(), "deep": args.deep, "backups": report.backups, "stored_bytes": report.stored_bytes,
+        "problems": problems.collect::<Vec<_>>(),
+    }))
+}
+
+/// Options of `backup expire`.
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("keep").required(true).multiple(true).args(["keep_chains", "keep_days"]))]
+pub struct ExpireArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL")]
+    at: PlaceUrl,
+    /// Keep the newest N chains. With --keep-days, a chain is removed if it exceeds either limit.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_chains: Option<u32>,
+    /// Keep the chains needed to restore any time in the last N days.
+    #[arg(long, value_name = "N")]
+    keep_days: Option<u32>,
+    /// Only show which backups would be removed.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs `backup expire`.
+pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
+    let mut keep = Keep::default();
+    keep.chains = args.keep_chains.map(|chains| chains as usize);
+    keep.age = args.keep_days.map(|days| Duration::from_secs(u64::from(days) * 86_400));
+    let backups = open(&args.at)?;
+    if let Some(kept) = keep.age {
+        let chains = backups.list().map_err(|error| unreadable(&args.at, &error))?.chains;
+        let made = chains.iter().flat_map(|chain| &chain.backups).map(|backup| backup.manifest.as_of_micros);
+        if let Some(days) = suspicious_pause(&made.chain([clock::now_micros()]).collect::<Vec<_>>(), kept) {
+            let advice =
+                "if a clock was wrong, --keep-days mistakes recent backups for old ones; --keep-chains does not";
+            let _ = writeln!(stderr(), "calamus: no backup seems to have been made for {days} days: {advice}");
+        }
+    }
+    let report = backups.expire(keep, args.dry_run).map_err(|error| unreadable(&args.at, &error))?;
+    print(if args.json { expire_json(args, &report) } else { expire_text(args, &report) }, Exit::Done)
+}
+
+/// The longest gap between these times (microseconds since 1970), in days, if it exceeds both `kept` and a month.
+fn suspicious_pause(moments: &[u64], kept: Duration) -> Option<u64> {
+    let pause = Duration::from_micros(moments.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max()?);
+    Some(pause.as_secs() / 86_400).filter(|days| pause > kept && *days > 31)
+}
+
+fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
+    let verb = if args.dry_run { "would remove" } else { "removed" };
+    let lines: String = report.removed.iter().map(|id| format!("{verb} {id}\n")).collect();
+    let (removed, size, kept) = (report.removed.len(), table::bytes(report.bytes), report.kept.len());
+    format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n")
+}
+
+fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
+    let ids = |ids: &[BackupId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
+    words::document(&json!({
+        "dry_run": args.dry_run, "removed": ids(&report.removed), "removed_bytes": report.bytes, "kept_chains": ids(&report.kept),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_year_without_backups_is_suspicious_and_a_month_is_not() {
+        let of = |days: [u64; 3]| suspicious_pause(&days.map(|day| day * 86_400_000_000), Duration::from_secs(86_400));
+        assert_eq!([of([0, 365, 366]), of([0, 31, 62])], [Some(365), None]);
+    }
+}
