@@ -1,5 +1,4 @@
-//! One model for all doors: a file is a list of bytes, and what a lost process or a power cut leaves is what was last
-//! synced.
+//! One model for all disks: a file is a byte vector, and its synced content survives a kill or a power cut.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ enum Step {
         bytes: Vec<u8>,
         split: usize,
     },
-    /// Past the page cache: the first block, how many, and what is in them.
+    /// A direct write: first block, block count and fill.
     WriteBlocks(u64, usize, u8),
     SetLen(u64),
     Punch {
@@ -50,11 +49,11 @@ fn read_all(file: &dyn DiskFile) -> Vec<u8> {
     assert_eq!(file.len().expect("length"), got as u64);
     let mut past_cache = vec![0xAA; 70_000];
     let got = file.read_past_cache(&mut past_cache, 0).expect("read");
-    assert!(past_cache[..got] == bytes, "past the cache there is the same");
+    assert!(past_cache[..got] == bytes, "a direct read returns the same bytes");
     bytes
 }
 
-/// Runs the steps; returns what was last synced and what was last there.
+/// Runs the steps. Returns the last synced content and the final content.
 fn run(disk: &dyn Disk, path: &Path, steps: &[Step]) -> (Vec<u8>, Vec<u8>) {
     let mut file: Arc<dyn DiskFile> = disk.open(path, OpenMode::CreateNew).expect("create");
     disk.sync_dir(path.parent().expect("a parent")).expect("sync");
@@ -164,7 +163,7 @@ fn seeds_tear_differently_and_repeat() {
 fn names_are_durable_after_sync_dir_only() {
     let disk = SimDisk::new(5);
     let path = |name: &str| PathBuf::from("/db").join(name);
-    create_dir_durable(&disk, Path::new("/db/journal")).expect("made");
+    create_dir_durable(&disk, Path::new("/db/journal")).expect("created");
     let names = |disk: &SimDisk| disk.list_dir(Path::new("/db")).expect("list");
     for name in ["a", "b", "c"] {
         disk.open(&path(name), OpenMode::CreateNew).expect("create");
@@ -187,7 +186,7 @@ fn names_are_durable_after_sync_dir_only() {
 }
 
 #[test]
-fn the_power_goes_after_a_number_of_operations() {
+fn the_power_fails_after_a_number_of_operations() {
     let disk = SimDisk::new(5);
     let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("create");
     disk.sync_dir(Path::new("/")).expect("sync");
@@ -203,16 +202,16 @@ fn the_power_goes_after_a_number_of_operations() {
 }
 
 #[test]
-fn trouble_of_a_simulated_disk() {
+fn a_simulated_disk_injects_faults() {
     let disk = SimDisk::new(5);
     let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("create");
     disk.set_space_limit(Some(1000));
     file.set_len(900).expect("fits");
-    let error = file.write_at(&[IoSlice::new(&[1; 101])], 900).expect_err("no room");
+    let error = file.write_at(&[IoSlice::new(&[1; 101])], 900).expect_err("no space");
     assert!(error.is_no_space() && file.len().expect("length") == 900, "{error}");
     assert_eq!(disk.free_bytes(Path::new("/")).expect("free"), 100);
     disk.set_space_limit(None);
-    file.write_at(&[IoSlice::new(&[1; 101])], 900).expect("room again");
+    file.write_at(&[IoSlice::new(&[1; 101])], 900).expect("space was freed");
     disk.flip_bit(Path::new("/file"), 950, 3);
     assert_eq!(read_all(&*file)[950], 1 ^ 8);
     let read_only = disk.open(Path::new("/file"), OpenMode::Read).expect("open");
@@ -223,7 +222,7 @@ fn trouble_of_a_simulated_disk() {
     assert!(disk.lock(Path::new("/")).expect("lock").is_some(), "free again");
 }
 
-/// What a process wrote outlives it, and not the power.
+/// Unsynced writes survive a kill, but not a power cut.
 #[test]
 fn a_killed_process_leaves_everything_to_the_next() {
     let disk = SimDisk::new(5);
@@ -232,11 +231,11 @@ fn a_killed_process_leaves_everything_to_the_next() {
     file.write_at(&[IoSlice::new(&[1; 600])], 0).expect("write");
     let lock = disk.lock(Path::new("/")).expect("lock").expect("free");
     let next = disk.kill();
-    assert!(next.lock(Path::new("/")).expect("lock").is_some(), "the dead hold no locks");
+    assert!(next.lock(Path::new("/")).expect("lock").is_some(), "a kill releases the lock");
     let again = next.open(path, OpenMode::Write).expect("it has its name");
     assert_eq!(read_all(&*again), [1; 600]);
     again.write_at(&[IoSlice::new(&[2; 10])], 0).expect("write");
-    assert_eq!(read_all(&*file), [1; 600], "nobody but the next process sees it");
+    assert_eq!(read_all(&*file), [1; 600], "only the next process sees it");
     assert!(!next.crash(CrashChoice::LoseAll).exists(path).expect("look"), "its name was never synced");
     next.sync_dir(Path::new("/")).expect("sync");
     let lost = next.crash(CrashChoice::LoseAll);
@@ -247,9 +246,9 @@ fn a_killed_process_leaves_everything_to_the_next() {
     drop(lock);
 }
 
-/// After a failed sync the next one succeeds, and has not written what the failed one should have.
+/// The sync after a failed sync succeeds without writing the abandoned data.
 #[test]
-fn what_a_failed_sync_gave_up_is_read_until_the_power_goes() {
+fn data_abandoned_by_a_failed_sync_is_readable_until_a_power_cut() {
     let disk = SimDisk::new(5);
     let path = Path::new("/file");
     let file = disk.open(path, OpenMode::CreateNew).expect("create");
@@ -258,7 +257,7 @@ fn what_a_failed_sync_gave_up_is_read_until_the_power_goes() {
     disk.sync_dir(Path::new("/")).expect("sync");
     file.write_at(&[IoSlice::new(&[2; 1024])], 512).expect("write");
     disk.fail_next_sync();
-    file.sync_data().expect_err("told to fail");
+    file.sync_data().expect_err("injected failure");
     file.write_at(&[IoSlice::new(&[3; 10])], 512).expect("write");
     file.sync_data().expect("once");
     let next = disk.kill();
@@ -267,29 +266,29 @@ fn what_a_failed_sync_gave_up_is_read_until_the_power_goes() {
     assert_eq!(read_all(&*again)[1024..1536], [2; 512], "it can be read");
     let left = |choice| read_all(&*next.crash(choice).open(path, OpenMode::Read).expect("open"));
     let lost = left(CrashChoice::LoseAll);
-    assert_eq!((&lost[512..522], &lost[522..1024]), (&[3; 10][..], &[2; 502][..]), "a sector that was written anew");
+    assert_eq!((&lost[512..522], &lost[522..1024]), (&[3; 10][..], &[2; 502][..]), "a sector that was rewritten");
     assert_eq!(lost[1024..], [1; 1024], "one that was not");
     assert_eq!(left(CrashChoice::KeepAll), read_all(&*again), "the disk may have it all the same");
 }
 
 #[test]
-fn trouble_of_a_losing_disk() {
+fn a_losing_disk_injects_faults() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = LosingDisk::new();
     let path = folder.path().join("file");
     let file = disk.open(&path, OpenMode::CreateNew).expect("create");
     disk.set_space_limit(Some(1000));
     file.write_at(&[IoSlice::new(&[1; 900])], 0).expect("fits");
-    let error = file.write_at(&[IoSlice::new(&[1; 101])], 900).expect_err("no room");
+    let error = file.write_at(&[IoSlice::new(&[1; 101])], 900).expect_err("no space");
     assert!(error.is_no_space() && file.len().expect("length") == 900, "{error}");
     assert_eq!(disk.free_bytes(folder.path()).expect("free"), 100);
-    file.write_at(&[IoSlice::new(&[2; 900])], 0).expect("what does not grow needs no room");
+    file.write_at(&[IoSlice::new(&[2; 900])], 0).expect("overwriting needs no space");
     disk.set_space_limit(Some(1000));
     disk.fail_syncs(true);
-    file.sync_data().expect_err("told to fail");
+    file.sync_data().expect_err("injected failure");
     assert!(std::fs::read(&path).expect("read").is_empty());
     disk.fail_syncs(false);
-    file.sync_data().expect("it knows nothing of what the last one should have written");
+    file.sync_data().expect("the next sync succeeds");
     assert_eq!(std::fs::read(&path).expect("read"), [0; 900], "only the length");
     assert_eq!(read_all(&*disk.open(&path, OpenMode::Read).expect("open")), [2; 900], "though it is read");
     file.write_at(&[IoSlice::new(&[2])], 0).expect("write");
@@ -298,12 +297,12 @@ fn trouble_of_a_losing_disk() {
     let hanging = file.clone();
     let thread = std::thread::spawn(move || {
         let outcome = hanging.sync_data();
-        sender.send(outcome).expect("somebody waits");
+        sender.send(outcome).expect("the test is waiting");
     });
     assert!(synced.recv_timeout(Duration::from_millis(50)).is_err(), "it hangs");
     assert_eq!(read_all(&*file), [2; 900], "reads do not");
     disk.hang_syncs(false);
-    synced.recv().expect("it goes on").expect("synced");
+    synced.recv().expect("the sync resumes").expect("synced");
     thread.join().expect("ended");
     assert_eq!(std::fs::read(&path).expect("read"), [2; 900]);
     disk.set_sync_delay(Duration::from_millis(20));
@@ -361,7 +360,7 @@ fn a_real_file_takes_more_parts_than_one_call_does() {
     assert_eq!(&map.contents()[10..100], &bytes[..90]);
 }
 
-/// Whole blocks, and anything else, from a handle that may write past the page cache; read through another one.
+/// Aligned and unaligned writes through a direct handle are visible through another handle.
 #[test]
 fn writes_of_whole_blocks_are_seen_by_readers() {
     const BLOCK: usize = super::BLOCK_BYTES as usize;
@@ -371,7 +370,7 @@ fn writes_of_whole_blocks_are_seen_by_readers() {
     disk.open(&path, OpenMode::CreateNew).expect("create").write_zeros(0, 16 * BLOCK as u64).expect("zeros");
     let writer = disk.open(&path, OpenMode::WriteBlocks).expect("open");
     let reader = disk.open(&path, OpenMode::Read).expect("open");
-    // Longer than one call takes.
+    // Larger than one system call.
     let large = (5 << 20) + BLOCK;
     let bytes: Vec<u8> = (0..large).map(|at| (at % 249) as u8).collect();
     let (head, tail) = bytes.split_at(3 << 20);
@@ -381,7 +380,7 @@ fn writes_of_whole_blocks_are_seen_by_readers() {
     assert!(read == bytes, "a long write");
     writer.set_len(16 * BLOCK as u64).expect("set length");
     let mut model = bytes[..16 * BLOCK].to_vec();
-    // (offset, length): blocks, parts of them, and longer ones over what was written so.
+    // (offset, length) of whole blocks, partial blocks and overlapping writes.
     let writes = [(0, BLOCK), (BLOCK, 2 * BLOCK), (100, 300), (BLOCK - 1, BLOCK), (0, 16 * BLOCK), (5 * BLOCK, BLOCK)];
     for (turn, (offset, length)) in writes.into_iter().enumerate() {
         let bytes: Vec<u8> = (0..length).map(|at| (at % 253) as u8 ^ (turn as u8 + 1)).collect();

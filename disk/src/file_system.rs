@@ -1,13 +1,12 @@
-//! What the file system of a directory cannot promise, in words.
+//! Detects file systems with weaker guarantees than ext4 and XFS, and the names that a new volume may contain.
 //!
-//! Everywhere a commit is durable when a sync has succeeded, and no write is lost on a full disk. File systems differ in
-//! what happens before that: see `docs/operations/disk-full.md`, which has the same table.
+//! `docs/operations/disk-full.md` describes the same limits for operators.
 
 use std::path::Path;
 
 use rustix::io::retry_on_intr;
 
-/// What file systems, file servers and desktops put on a volume by themselves.
+/// Names that file systems, file servers and desktops create on a volume.
 const VOLUME_NAMES: [&str; 20] = [
     "lost+found",
     "aquota.user",
@@ -31,31 +30,31 @@ const VOLUME_NAMES: [&str; 20] = [
     ".Trashes",
 ];
 
-/// Whether a new disk may hold this name, as ext4 holds `lost+found`. A directory with only such names is empty. They are
-/// never opened or removed: often only root may.
+/// Whether a new volume may contain this name, like `lost+found` on ext4. A directory with only such names counts as
+/// empty. Calamus never opens or removes them, since that often requires root.
 #[must_use]
 pub fn belongs_to_file_system(name: &str) -> bool {
     VOLUME_NAMES.contains(&name) || name.strip_prefix(".Trash-").is_some_and(|user| user.parse::<u32>().is_ok())
 }
 
-/// What is not as on ext4 and XFS.
+/// How a file system differs from ext4 and XFS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Limit {
     /// Each write takes new space.
     CopiesOnWrite,
     /// The disk belongs to another machine.
     Network,
-    /// Whatever a program behind it makes of it.
+    /// Durability depends on a user-space program or a hypervisor.
     Program,
-    /// No file is as long as a database may get.
+    /// The maximum file size is too small for a database.
     ShortFiles,
-    /// It is gone with the machine.
+    /// A reboot erases the data.
     Memory,
-    /// It is gone with the container.
+    /// Removing the container erases the data.
     Container,
 }
 
-/// By the number that `statfs(2)` gives; what is not here is taken to be as ext4.
+/// Keyed by the `statfs(2)` magic number. Unlisted file systems are assumed to behave like ext4.
 const FILE_SYSTEMS: [(u32, &str, Limit); 21] = [
     (0x9123_683E, "btrfs", Limit::CopiesOnWrite),
     (0x2FC1_2FC1, "ZFS", Limit::CopiesOnWrite),
@@ -84,28 +83,27 @@ impl Limit {
     fn words(self) -> &'static str {
         match self {
             Self::CopiesOnWrite => {
-                "which takes new space for each write: a full disk holds up writes, deletes too, that ext4 and XFS still take. \
-                 Nothing is lost, and they continue when there is space. Set a quota for the other users of that disk"
+                "which takes new space for each write: a full disk stalls even the deletes that ext4 and XFS still accept. \
+                 Nothing is lost, and writes resume when space is freed. Set a quota for the other users of that disk"
             }
             Self::Network => {
-                "a disk of another machine: when that does not answer, this node waits, and a full disk may show only when a \
-                 sync fails, which stops the node's part in the consensus. Let no two nodes share one such disk"
+                "a disk of another machine: this node stalls while that machine is unreachable. A full disk may show only \
+                 as a failed sync, which takes the node out of the consensus. Do not share such a disk between nodes"
             }
             Self::Program => {
-                "behind which there is another program: whether a sync puts data on a disk is up to that. A power cut may take \
-                 what was acknowledged, if it does not"
+                "which another program implements: if that program does not pass syncs to a disk, a power cut may lose \
+                 acknowledged writes"
             }
             Self::ShortFiles => "whose files have 4 GiB at most: a larger database does not fit. Use ext4 or XFS",
-            Self::Memory => "which is memory: when this machine restarts, all of it is gone. Use it for tests",
+            Self::Memory => "which is memory: a reboot erases all data. Use it only for tests",
             Self::Container => {
-                "the writable layer of a container: all of it is gone when the container is removed. Mount a volume there"
+                "the writable layer of a container: removing the container erases all data. Mount a volume there"
             }
         }
     }
 }
 
-/// What the file system that holds `path` cannot promise, in one sentence for a log; `None` where it is all that is hoped
-/// for, as ext4 and XFS are, or where it does not say what it is.
+/// A log message about the limits of the file system that holds `path`. Returns `None` if no limit is known.
 #[must_use]
 pub fn file_system_limits(path: &Path) -> Option<String> {
     let (name, limit) = look_up(kind(path)?)?;
@@ -114,8 +112,8 @@ pub fn file_system_limits(path: &Path) -> Option<String> {
 
 fn kind(path: &Path) -> Option<u32> {
     let found = retry_on_intr(|| rustix::fs::statfs(path)).ok()?;
-    // Of a machine word only the lower half says it.
-    #[allow(clippy::unnecessary_cast, reason = "it is another type on other processors")]
+    // The magic number is in the low 32 bits.
+    #[allow(clippy::unnecessary_cast, reason = "the type depends on the architecture")]
     u32::try_from(found.f_type as i64 & 0xFFFF_FFFF).ok()
 }
 
@@ -128,12 +126,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_file_system_is_there_once_and_says_what_to_expect() {
+    fn each_file_system_is_listed_once_with_its_limit() {
         for (number, name, limit) in FILE_SYSTEMS {
-            assert_eq!(look_up(number), Some((name, limit)), "{number:x} is there twice");
+            assert_eq!(look_up(number), Some((name, limit)), "{number:x} is listed twice");
         }
-        assert_eq!(look_up(0xEF53), None, "ext4 promises all of it");
-        assert_eq!(look_up(0x5846_5342), None, "and so does XFS");
+        assert_eq!(look_up(0xEF53), None, "ext4 has no limit");
+        assert_eq!(look_up(0x5846_5342), None, "XFS has no limit");
         assert_eq!(file_system_limits(Path::new("/no such directory")), None);
         let shared_memory = Path::new("/dev/shm");
         if kind(shared_memory) == Some(0x0102_1994) {

@@ -1,9 +1,8 @@
-//! Typed identifiers: a page number is never a txn id, and a term is never an index.
+//! Typed identifiers, so that page numbers, txn ids, terms and indexes cannot be confused.
 
 use std::fmt;
 
-/// Terms, log indexes and txn ids are counted from 0 by ones, so none ever gets here. Bytes that say that one did are
-/// refused where they are read: behind that, `next` would have no answer some day.
+/// No term, log index or txn id ever reaches this value. Parsers reject larger values, so `next` cannot overflow.
 pub const NEVER_REACHED: u64 = 1 << 62;
 
 /// The size of a page, in bytes.
@@ -20,6 +19,7 @@ macro_rules! number {
             ///
             /// # Panics
             /// When the number space is exhausted.
+            #[inline]
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect(concat!(stringify!($name), " exhausted")))
@@ -35,7 +35,7 @@ macro_rules! number {
 }
 
 number!(
-    /// The place of a page in the data file, in units of [`PAGE_BYTES`]. Page 0 is the superblock.
+    /// The index of a page in the data file. Page 0 is the superblock.
     PageNumber(u32)
 );
 number!(
@@ -55,11 +55,12 @@ number!(
     Generation(u64)
 );
 number!(
-    /// A node's identity in the consensus: random, drawn when its directory is created, never used again.
+    /// A node's id in the consensus. It is chosen at random when the node's directory is created, and never reused.
     RaftId(u64)
 );
 number!(
-    /// Which restore a database comes from: 1 for one that was never restored, else drawn, set by the first record after it.
+    /// Identifies the restore that a database descends from. It is 1 at first; the first record after a restore sets a
+    /// random value.
     Timeline(u64)
 );
 number!(
@@ -88,29 +89,30 @@ macro_rules! wide {
 }
 
 wide!(
-    /// Names a database for ever; stands in page 0.
+    /// The permanent id of a database, stored in page 0.
     DatabaseId
 );
 wide!(
-    /// Names a cluster; stands in `node.meta` and in every message; new at each restore.
+    /// The id of a cluster, stored in `node.meta` and sent with every message. A restore creates a new id.
     ClusterId
 );
 wide!(
-    /// The state of the data pages as one number: see `tree::page::checksum`.
+    /// A hash of all data pages: the wrapping sum of one hash per (page number, checksum).
     Digest
 );
 
 /// The identity of a log entry: its term and its index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct LogId {
-    /// The term of the leader that made the entry.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// Its place in the log.
+    /// The entry's index in the log.
     pub index: LogIndex,
 }
 
 impl LogId {
     /// A log id from plain numbers.
+    #[inline]
     #[must_use]
     pub fn new(term: u64, index: u64) -> Self {
         Self { term: Term(term), index: LogIndex(index) }
@@ -123,7 +125,8 @@ impl fmt::Display for LogId {
     }
 }
 
-/// What one page adds to the digest. A free page (checksum 0) adds nothing.
+/// One page's contribution to the digest. A free page (checksum 0) contributes nothing.
+#[inline]
 #[must_use]
 fn share(number: PageNumber, checksum: u64) -> u128 {
     if checksum == 0 {
@@ -136,13 +139,15 @@ fn share(number: PageNumber, checksum: u64) -> u128 {
 }
 
 impl Digest {
-    /// The digest of these pages and of others.
+    /// Combines the digests of two disjoint sets of pages.
+    #[inline]
     #[must_use]
     pub fn and(self, others: Self) -> Self {
         Self(self.0.wrapping_add(others.0))
     }
 
-    /// The digest after page `number` went from one checksum to another; 0 stands for a free page.
+    /// The digest after the checksum of page `number` has changed. Checksum 0 means a free page.
+    #[inline]
     #[must_use]
     pub fn replace(self, number: PageNumber, old_checksum: u64, new_checksum: u64) -> Self {
         Self(self.0.wrapping_sub(share(number, old_checksum)).wrapping_add(share(number, new_checksum)))

@@ -1,12 +1,30 @@
-//! The one door to the disk. Nothing else in the workspace touches a file of a node's directory.
+//! The file system interface of Calamus, with the identifiers and errors that all layers share.
 //!
-//! What is assumed of a disk: a sector of 512 bytes is written whole or not at all; what was written before a
-//! successful `sync_data` is there after a crash; anything written since may be there, or not, in any mixture of
-//! sectors. After a `sync_data` that failed, a later one that succeeds says nothing of what was written before the
-//! failure, in the next process neither: bytes can be read that no sync will ever write. A name made, removed or
-//! renamed is durable after `sync_dir` of its directory.
+//! The engine accesses a node's directory only through [`Disk`] and [`DiskFile`]. Tests can therefore replace
+//! [`RealDisk`] with a disk that tears, loses or corrupts writes.
 //!
-//! The disks for tests are not covered by [what is promised](crate#what-is-stable).
+//! | item | purpose |
+//! | --- | --- |
+//! | [`Disk`], [`DiskFile`] | the interface |
+//! | [`RealDisk`], [`FileMap`] | real files, with direct I/O and memory maps |
+//! | [`DiskInFront`], [`FileInFront`] | wrap a disk and override some of its calls |
+//! | `sim` (a default feature) | disks that simulate crashes, inject faults or count writes |
+//! | [`ids`], [`error`], [`le`] | typed identifiers, the storage error, little-endian integers |
+//! | [`WriteBehind`], [`RateLimiter`] | background and rate-limited I/O |
+//! | [`FailPoints`] | deliberate bugs that the tests must catch |
+//!
+//! # What a disk must guarantee
+//!
+//! - A 512-byte sector is written atomically.
+//! - Data written before a successful `sync_data` survives a crash. Of later writes, any subset of sectors may survive.
+//! - Creating, removing or renaming a file is durable after `sync_dir` of its directory.
+//!
+//! After a failed `sync_data`, earlier writes may stay readable and yet never reach the disk. A later successful sync
+//! does not cover them, even in another process.
+//!
+//! Only the items that `calamus-engine` re-exports at its root are stable.
+
+#![warn(missing_docs)]
 
 pub mod error;
 mod fail_points;
@@ -43,23 +61,22 @@ pub use sim::{Count, CountingDisk, CrashChoice, DiskCounts, Fault, FileClass, Lo
 pub use wrapper::{DiskInFront, FileInFront};
 pub use write_behind::WriteBehind;
 
-/// The block that a disk, or the page cache, writes as one, in bytes. Only a sector of it is sure to be written whole.
+/// The block size of the disk and the page cache. Only a sector of a block is guaranteed to be written atomically.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// What one call writes at most of bytes that change in parts later, where it goes through the page cache: a page of the
-/// data file.
+/// The largest cached write of data that later changes piecemeal. It equals one page of the data file.
 pub const FOLIO_BYTES: usize = 8192;
 
-/// How to open a file. Exhaustive: a [`Disk`] must know each.
+/// How to open a file. Exhaustive: every [`Disk`] must support all modes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
-    /// It must exist; it is never written.
+    /// An existing file, read-only.
     Read,
-    /// It must exist.
+    /// An existing file, for reading and writing.
     Write,
-    /// It must exist. Writes of whole blocks ([`BLOCK_BYTES`]) at a time may go past the page cache.
+    /// Like `Write`, but writes of whole blocks ([`BLOCK_BYTES`]) may bypass the page cache.
     WriteBlocks,
-    /// It must not exist.
+    /// A new file. Fails if it exists.
     CreateNew,
 }
 
@@ -67,23 +84,23 @@ pub enum OpenMode {
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError>;
-    /// Whether a file or directory of this name is there.
+    /// Whether a file or directory exists.
     fn exists(&self, path: &Path) -> Result<bool, StorageError>;
-    /// Makes a directory and its parents; one that is there is fine.
+    /// Creates a directory and its parents, unless they exist.
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError>;
     /// The names in a directory, sorted.
     fn list_dir(&self, path: &Path) -> Result<Vec<String>, StorageError>;
-    /// Renames a file, replacing what stands under the new name.
+    /// Renames a file, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError>;
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> Result<(), StorageError>;
-    /// Removes a directory with all that is in it.
+    /// Removes a directory and its contents.
     fn remove_dir_all(&self, path: &Path) -> Result<(), StorageError>;
     /// Makes the names in a directory durable.
     fn sync_dir(&self, path: &Path) -> Result<(), StorageError>;
-    /// Takes the exclusive lock of a directory, or `None` if another process has it. Dropping the guard frees it.
+    /// Locks a directory exclusively until the guard is dropped. Returns `None` if it is already locked.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError>;
-    /// As [`Self::lock`], for a process that only reads: it also works where nothing can be written.
+    /// Like [`Self::lock`], for a process that only reads. Also works on a read-only file system.
     fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         self.lock(path)
     }
@@ -93,26 +110,27 @@ pub trait Disk: Send + Sync + 'static {
 
 /// An open file. All positions and lengths are in bytes.
 pub trait DiskFile: Send + Sync + 'static {
-    /// The name it was opened by.
+    /// The path that the file was opened with.
     fn path(&self) -> &Path;
-    /// Fills as much of `buffer` as the file has from `offset`; returns how much. Short only at the end of the file.
+    /// Reads into `buffer` from `offset`. Returns the bytes read, which are fewer only at the end of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError>;
-    /// As [`Self::read_at`], from the disk itself where that can be: what the page cache holds says nothing of what the
-    /// disk does. The offset is a multiple of [`BLOCK_BYTES`]. Where a disk cannot read so, it reads as usual.
+    /// Like [`Self::read_at`], but bypasses the page cache if possible, to see what the disk really holds. `offset`
+    /// must be a multiple of [`BLOCK_BYTES`].
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         self.read_at(buffer, offset)
     }
-    /// Writes all of `parts`, one behind the other, from `offset`: one positioned write.
+    /// Writes all `parts` consecutively at `offset`, as one positioned write.
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError>;
-    /// Writes megabytes that nobody reads again soon: to the disk itself where that can be, so that they are not collected
-    /// in memory and then written all at once before somebody else's sync, and push nothing out of the page cache. Offset
-    /// and length are multiples of [`BLOCK_BYTES`]. Where a disk cannot write so, it writes as usual, in pieces of
-    /// [`FOLIO_BYTES`]: the page cache keeps what one call wrote in one folio, and a later change of a part of it would
-    /// write all of it again. It is durable after a sync, as every write.
+    /// Writes bulk data, bypassing the page cache if possible. This avoids evicting cached pages, and building up dirty
+    /// pages that delay other syncs. Offset and length must be multiples of [`BLOCK_BYTES`]. Durability still requires
+    /// a sync.
+    ///
+    /// The fallback writes [`FOLIO_BYTES`] at a time. The page cache keeps one write in one folio, and later writes
+    /// back the whole folio for any change.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
         write_in_folios(bytes, offset, |parts, at| self.write_at(parts, at))
     }
-    /// Makes what was written, and the length, durable (`fdatasync`).
+    /// Makes all writes and the length durable (`fdatasync`).
     fn sync_data(&self) -> Result<(), StorageError>;
     /// The file's length.
     fn len(&self) -> Result<u64, StorageError>;
@@ -120,22 +138,21 @@ pub trait DiskFile: Send + Sync + 'static {
     fn is_empty(&self) -> Result<bool, StorageError> {
         Ok(self.len()? == 0)
     }
-    /// Cuts or extends; an extension reads as zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, length: u64) -> Result<(), StorageError>;
-    /// Gives the space of a range back; it reads as zeros. The length stays.
+    /// Deallocates a range, which then reads as zeros. The length does not change.
     fn punch(&self, offset: u64, length: u64) -> Result<(), StorageError>;
-    /// A shared read-only map of the first `length` bytes, which may reach beyond the end of the file (bytes beyond
-    /// it must not be touched). It may be shorter, where the process has no such addresses. `None` where this disk has no
-    /// maps: then all reads go through [`Self::read_at`].
+    /// Maps the first `length` bytes, shared and read-only. The map may extend past the end of the file, but must not
+    /// be touched there. It may be shorter if address space is limited. Returns `None` if this disk cannot map files.
     fn map(&self, length: u64) -> Result<Option<FileMap>, StorageError>;
 
-    /// Writes zeros, in the way that later small writes to the range cost least.
+    /// Writes zeros so that later small writes to the range are as cheap as possible.
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         write_zeros_in_parts(offset, length, |parts, at| self.write_at(parts, at))
     }
 
-    /// Gives a range behind the end of the file its space, without writing it; it reads as zeros, and the file has the
-    /// length. Later writes to it cost more than where zeros were written, and never fail for want of space.
+    /// Extends the file with allocated, unwritten space that reads as zeros. Later writes to it never run out of space,
+    /// but are slower than after [`Self::write_zeros`].
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         self.write_zeros(offset, length)
     }
@@ -146,52 +163,44 @@ pub trait DiskFile: Send + Sync + 'static {
         if got == buffer.len() {
             return Ok(());
         }
-        Err(StorageError::corrupted(
-            self.path().to_path_buf(),
-            offset + got as u64,
-            format!("the file ends {} bytes too early", buffer.len() - got),
-        ))
+        let what = format!("the file ends {} bytes too early", buffer.len() - got);
+        Err(StorageError::corrupted(self.path(), offset + got as u64, what))
     }
 }
 
-/// Writes zeros by a `write_at`, a piece at a time.
+/// A slice of `length` zeros, or 1 MiB if that is less.
+fn zeros(length: u64) -> IoSlice<'static> {
+    static ZEROS: [u8; ZERO_PIECE_BYTES] = [0; ZERO_PIECE_BYTES];
+    IoSlice::new(&ZEROS[..length.min(ZERO_PIECE_BYTES as u64) as usize])
+}
+
+const ZERO_PIECE_BYTES: usize = 1 << 20;
+
 fn write_zeros_in_parts(
     offset: u64,
     length: u64,
     write_at: impl Fn(&[IoSlice<'_>], u64) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    const PIECE_BYTES: u64 = 1 << 20;
-    static ZEROS: [u8; PIECE_BYTES as usize] = [0; PIECE_BYTES as usize];
-    let mut done = 0;
-    while done < length {
-        let piece = (length - done).min(PIECE_BYTES);
-        let zeros = &ZEROS[..usize::try_from(piece).expect("a piece fits memory")];
-        write_at(&[IoSlice::new(zeros)], offset + done)?;
-        done += piece;
-    }
-    Ok(())
+    (0..length).step_by(ZERO_PIECE_BYTES).try_for_each(|done| write_at(&[zeros(length - done)], offset + done))
 }
 
-/// Writes bytes by a `write_at`, a folio at a time.
 fn write_in_folios(
     bytes: &[u8],
     offset: u64,
     write_at: impl Fn(&[IoSlice<'_>], u64) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    for (at, piece) in (offset..).step_by(FOLIO_BYTES).zip(bytes.chunks(FOLIO_BYTES)) {
-        write_at(&[IoSlice::new(piece)], at)?;
-    }
-    Ok(())
+    let mut folios = (offset..).step_by(FOLIO_BYTES).zip(bytes.chunks(FOLIO_BYTES));
+    folios.try_for_each(|(at, folio)| write_at(&[IoSlice::new(folio)], at))
 }
 
-/// The path of a file in a directory of a node, by parts.
+/// Appends `parts` to `directory`.
 #[must_use]
 pub fn join(directory: &Path, parts: &[&str]) -> PathBuf {
     parts.iter().fold(directory.to_path_buf(), |path, part| path.join(part))
 }
 
-/// Makes a directory and its missing parents, all of them durable when this returns. So is the one that the first of
-/// them is made in, or the directory itself if it is there: a process that was killed may have made it a moment ago.
+/// Durably creates a directory and its missing parents. Also makes the deepest existing directory durable, because a
+/// killed process may have just created it.
 pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
     let (mut unsynced, mut existing) = (Vec::new(), None);
     for ancestor in path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
@@ -201,13 +210,13 @@ pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
             break;
         }
     }
-    // One by one: that one of them is there says that those above it are durable.
+    // Top-down, so that an existing directory implies durable ancestors.
     for directory in unsynced.iter().rev() {
         disk.create_dir_all(directory)?;
         let Some(parent) = directory.parent() else { continue };
-        // A relative path of one part stands in the current directory.
+        // The parent of a one-component relative path is the current directory.
         match disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
-            // A mount point in a directory that is closed to this user, or on a read-only image: it exists already.
+            // An existing mount point may have a parent that is inaccessible or read-only.
             Err(StorageError::Io {
                 kind: ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput,
                 ..

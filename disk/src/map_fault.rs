@@ -1,9 +1,8 @@
-//! Which file is mapped where, and the line that reports a fault in such a map.
+//! The list of mapped files, which turns a faulting address into an error message.
 //!
-//! The SIGBUS handler in `raw.rs` reads this, on any thread and at any moment. So [`describe`] takes no lock and allocates
-//! nothing: the list only grows, its entries are reused and never freed, and all of their fields are atomic. The entry of a
-//! map in which a thread faults cannot change, because that thread borrows the map. Any other entry can, and is skipped if
-//! its sequence number has.
+//! The SIGBUS handler in `mmap.rs` may read it on any thread at any time, so [`describe`] neither locks nor allocates.
+//! The list only grows, entries are reused but never freed, and all fields are atomic. The faulting map's entry cannot
+//! change, because the faulting thread borrows the map. Any other entry is skipped if its sequence number changes.
 
 use std::io::{Cursor, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -20,7 +19,7 @@ mod map_fault_test;
 
 /// The longest line. It must fit a signal stack, and one write to a pipe.
 pub(crate) const LINE_BYTES: usize = 1024;
-/// Of a longer path the end is kept.
+/// Longer paths lose their beginning.
 const PATH_BYTES: usize = 512;
 
 static FIRST: Entry = Entry::new();
@@ -31,7 +30,7 @@ struct Entry {
     sequence: AtomicUsize,
     start: AtomicUsize,
     end: AtomicUsize,
-    /// Filled up with zeros.
+    /// Padded with zeros.
     path: [AtomicU8; PATH_BYTES],
     next: OnceLock<Box<Entry>>,
 }
@@ -48,7 +47,7 @@ impl Entry {
         }
     }
 
-    /// Where in the file `address` is, if it is in this map.
+    /// The file offset of `address`, if it lies in this map.
     fn offset_of(&self, address: usize) -> Option<usize> {
         let sequence = self.sequence.load(SeqCst);
         let range = self.start.load(SeqCst)..self.end.load(SeqCst);
@@ -61,7 +60,7 @@ impl Entry {
 pub(crate) struct Listed(&'static Entry);
 
 impl Listed {
-    /// Lists the map of `path` that has `length` bytes from the address `start`.
+    /// Registers a map of `path` with `length` bytes at address `start`.
     pub(crate) fn new(path: &Path, start: usize, length: usize) -> Self {
         let mut entry = &FIRST;
         while entry.taken.swap(true, SeqCst) {
@@ -91,7 +90,7 @@ pub(crate) fn describe(address: usize, buffer: &mut [u8; LINE_BYTES]) -> Option<
     let mut entries = std::iter::successors(Some(&FIRST), |entry| entry.next.get().map(Box::as_ref));
     let (entry, offset) = entries.find_map(|entry| Some((entry, entry.offset_of(address)?)))?;
     let mut line = Cursor::new(&mut buffer[..]);
-    // The buffer has room for all of it.
+    // The buffer fits the longest message.
     let _ = write!(line, "calamus: ERROR page {} of ", offset / PAGE_BYTES);
     for byte in entry.path.iter().map(|byte| byte.load(SeqCst)).take_while(|byte| *byte != 0) {
         let _ = line.write(&[byte]);
@@ -99,7 +98,7 @@ pub(crate) fn describe(address: usize, buffer: &mut [u8; LINE_BYTES]) -> Option<
     let _ = writeln!(
         line,
         " cannot be read (SIGBUS at byte {offset}): the disk failed, or the file was cut short. The process ends. Check the \
-         disk, and start it again: a node of a cluster gets what is damaged from the others. For a database alone, run \
+         disk, and start it again: a node of a cluster repairs the damage from its peers. For an embedded database, run \
          `calamus check DIR`, then restore a backup or run `calamus salvage`"
     );
     let length = line.position() as usize;

@@ -11,8 +11,8 @@ use memmap2::{Mmap, MmapOptions};
 use crate::ids::{PAGE_BYTES, PageNumber};
 use crate::map_fault::{self, LINE_BYTES, Listed};
 
-/// A read-only map that may be longer than its file. Outside of the engine it can only be passed on: what makes it sound
-/// (who changes the file, and how far it may be read) is not for others to promise.
+/// A read-only memory map that may be longer than its file. It is opaque outside the engine, because only the engine
+/// knows which pages are safe to read.
 pub struct FileMap {
     /// Before `map`, so that it is dropped first.
     _listed: Listed,
@@ -23,7 +23,7 @@ impl FileMap {
     /// Maps the first `length` bytes of `file`. A fault in the map ends the process, with a line that names `path`.
     ///
     /// # Errors
-    /// Those of `mmap`; `OutOfMemory` also where the processor has no such addresses.
+    /// Errors of `mmap`, and `OutOfMemory` if `length` exceeds the address space.
     pub(crate) fn new(file: &std::fs::File, path: &Path, length: u64) -> std::io::Result<Self> {
         let length = usize::try_from(length).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
         // SAFETY: the map is shared and read-only. The file belongs to this process as long as the map lives (the
@@ -35,7 +35,7 @@ impl FileMap {
         Ok(Self { _listed: Listed::new(path, map.as_ptr().addr(), map.len()), map })
     }
 
-    /// How much of the file is in the map, in bytes: it may be less than was asked for.
+    /// The length of the map. It may be less than requested.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.map.len() as u64
@@ -57,7 +57,7 @@ impl FileMap {
     }
 }
 
-/// What SIGBUS did before the engine took it.
+/// The SIGBUS action that was installed before ours.
 static FORMER: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Installs [`on_bus_error`], once for the process.
@@ -78,12 +78,12 @@ fn handle_bus_errors() {
     });
 }
 
-/// Reports a fault in a mapped data file and ends the process, which to the directory is a crash. It cannot go on: the reader
-/// holds a slice of a page that it takes for verified. Any other SIGBUS does what it did before. Async-signal-safe.
+/// Reports a fault in a mapped data file and exits, which recovery treats as a crash. Continuing is impossible, because
+/// the reader already holds a slice of the page. Any other SIGBUS goes to the previous handler. Async-signal-safe.
 extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     /// An unread log must not keep the process alive.
     const LOG_WAIT_MILLIS: c_int = 2000;
-    // SAFETY: the kernel passes a valid `info`. With a positive code it is of a fault, and holds an address.
+    // SAFETY: the kernel passes a valid `info`. A positive code means a fault, which has an address.
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
     let mut buffer = [0; LINE_BYTES];
     if let Some(line) = address.and_then(|address| map_fault::describe(address, &mut buffer)) {
@@ -99,7 +99,7 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
     type Plain = extern "C" fn(c_int);
     type WithInfo = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
     let (handler, flags) = FORMER.get().map_or((libc::SIG_DFL, 0), |former| (former.sa_sigaction, former.sa_flags));
-    // SAFETY: a handler other than the two constants is a function, whose signature its flags tell.
+    // SAFETY: a handler other than the two constants is a function, and its flags determine its signature.
     unsafe {
         if flags & libc::SA_RESETHAND != 0 {
             libc::signal(signal, libc::SIG_DFL);
@@ -126,7 +126,7 @@ impl FileMap {
         &self.map
     }
 
-    /// The map as one that is not the engine's.
+    /// Unregisters the map, so that the handler treats it as foreign.
     pub(crate) fn unlisted(self) -> Mmap {
         self.map
     }

@@ -1,24 +1,21 @@
 //! The real file system.
 //!
-//! A file opened to be read is opened read-only: no code path can write through it. A write that the kernel takes in
-//! pieces is carried on until all of it is taken, so that callers see one positioned write.
+//! [`OpenMode::Read`] opens a file read-only, so no bug can write through that handle. Short and interrupted system
+//! calls are continued here, so callers need no loops.
 //!
-//! Writes that go past the page cache (`O_DIRECT`), for a log that is synced after each write, and reads that do, for
-//! whoever wants to know what the disk holds.
+//! # Direct I/O
 //!
-//! A write through the page cache makes pages dirty, and the sync then looks for them, locks them, writes them and waits.
-//! Past the cache the write itself is the disk's work, and the sync only flushes. With three writers on one machine, 1 MiB
-//! and its sync took 0.6 ms so and 1.5 ms through the cache; 4 KiB 74 to 129 us so and 126 to 137 us through it.
+//! The journal writes with `O_DIRECT`, so its sync only flushes the device and need not find and write dirty pages.
+//! With three writers on one machine, a write and its sync took:
 //!
-//! The kernel wants offset, length and memory to be aligned, so the bytes are copied once into a buffer that is. Files
-//! stay coherent for those who read them through the page cache: the kernel drops what it holds of the range.
-//! File systems that have no such writes refuse them, at opening or at the first write: then nothing is lost but speed.
+//! | size | direct | cached |
+//! | --- | --- | --- |
+//! | 4 KiB | 74 to 129 us | 126 to 137 us |
+//! | 1 MiB | 0.6 ms | 1.5 ms |
 //!
-//! Reads and writes as callers of the door see them, whole, over calls that take as much as they like.
-//!
-//! A kernel may read or write less than it was asked to, or be interrupted before it did anything. The door's contract
-//! says otherwise ([`super::DiskFile`]), so that no caller needs a loop of its own; these are the loops, for every door
-//! that ends in such calls.
+//! Offset, length and memory must be aligned, so the bytes are copied once into an aligned buffer. Cached reads stay
+//! coherent, because the kernel invalidates the written range. If a file system rejects direct I/O, cached I/O is used
+//! instead.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Error, ErrorKind, IoSlice};
@@ -32,7 +29,7 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::error::StorageError;
-use crate::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode, write_in_folios};
+use crate::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode, write_in_folios, zeros};
 
 /// How many parts one `pwritev` takes (Linux' `IOV_MAX`).
 const PARTS_PER_WRITE: usize = 1024;
@@ -43,42 +40,25 @@ const PARTS_PER_WRITE: usize = 1024;
 pub struct RealDisk;
 
 impl RealDisk {
-    /// The door to the real disk.
+    /// Creates a handle to the real file system.
     #[must_use]
     pub fn new() -> Self {
         Self
     }
 
-    /// Opens a file with its own type, for doors that wrap this one.
+    /// Like [`Disk::open`], but returns the concrete type.
     pub(super) fn open_file(path: &Path, mode: OpenMode) -> Result<RealFile, StorageError> {
-        let mut options = OpenOptions::new();
-        options.read(true);
-        match mode {
-            OpenMode::Read => {}
-            OpenMode::Write | OpenMode::WriteBlocks => {
-                options.write(true);
-            }
-            OpenMode::CreateNew => {
-                options.write(true).create_new(true);
-            }
-        }
-        let operation = if mode == OpenMode::CreateNew { "create" } else { "open" };
-        let file = options.open(path).map_err(|error| StorageError::io(path, 0, operation, &error))?;
+        let (may_write, create) = (mode != OpenMode::Read, mode == OpenMode::CreateNew);
+        let file = OpenOptions::new().read(true).write(may_write).create_new(create).open(path);
+        let file = file.map_err(failed(path, if create { "create" } else { "open" }))?;
         let direct = if mode == OpenMode::WriteBlocks { DirectFile::open(path) } else { None };
-        Ok(RealFile {
-            file,
-            path: path.to_path_buf(),
-            may_write: mode != OpenMode::Read,
-            direct,
-            past_cache: OnceLock::new(),
-            write_past_cache: OnceLock::new(),
-        })
+        let (past_cache, write_past_cache) = Default::default();
+        Ok(RealFile { file, path: path.to_path_buf(), may_write, direct, past_cache, write_past_cache })
     }
 }
 
-/// The lock of a directory; freed when dropped, or when the process ends in any way.
-struct DirectoryLock {
-    _file: File,
+fn failed(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> StorageError {
+    move |error| StorageError::io(path, 0, operation, &error)
 }
 
 fn lock_file(path: &Path) -> PathBuf {
@@ -87,7 +67,8 @@ fn lock_file(path: &Path) -> PathBuf {
 
 fn flock(file: File, path: &Path, how: FlockOperation) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
     match rustix::fs::flock(&file, how) {
-        Ok(()) => Ok(Some(Box::new(DirectoryLock { _file: file }))),
+        // The kernel releases the lock when the file is closed, even if the process is killed.
+        Ok(()) => Ok(Some(Box::new(file))),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(error) => Err(StorageError::io(path, 0, "lock", &error.into())),
     }
@@ -99,58 +80,50 @@ impl Disk for RealDisk {
     }
 
     fn exists(&self, path: &Path) -> Result<bool, StorageError> {
-        path.try_exists().map_err(|error| StorageError::io(path, 0, "look-up", &error))
+        path.try_exists().map_err(failed(path, "look-up"))
     }
 
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
-        std::fs::create_dir_all(path).map_err(|error| StorageError::io(path, 0, "create directory", &error))
+        std::fs::create_dir_all(path).map_err(failed(path, "create directory"))
     }
 
     fn list_dir(&self, path: &Path) -> Result<Vec<String>, StorageError> {
-        let failed = |error: io::Error| StorageError::io(path, 0, "list", &error);
         let mut names = Vec::new();
-        for entry in std::fs::read_dir(path).map_err(failed)? {
-            // A name that is not UTF-8 is none of ours.
-            if let Ok(name) = entry.map_err(failed)?.file_name().into_string() {
-                names.push(name);
-            }
+        for entry in std::fs::read_dir(path).map_err(failed(path, "list"))? {
+            // Calamus only creates UTF-8 names.
+            names.extend(entry.map_err(failed(path, "list"))?.file_name().into_string().ok());
         }
         names.sort();
         Ok(names)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
-        std::fs::rename(from, to).map_err(|error| StorageError::io(from, 0, "rename", &error))
+        std::fs::rename(from, to).map_err(failed(from, "rename"))
     }
 
     fn remove_file(&self, path: &Path) -> Result<(), StorageError> {
-        std::fs::remove_file(path).map_err(|error| StorageError::io(path, 0, "remove", &error))
+        std::fs::remove_file(path).map_err(failed(path, "remove"))
     }
 
     fn remove_dir_all(&self, path: &Path) -> Result<(), StorageError> {
-        std::fs::remove_dir_all(path).map_err(|error| StorageError::io(path, 0, "remove", &error))
+        std::fs::remove_dir_all(path).map_err(failed(path, "remove"))
     }
 
     fn sync_dir(&self, path: &Path) -> Result<(), StorageError> {
-        // Where it cannot be opened, nothing was synced that could have failed.
-        let directory = File::open(path).map_err(|error| StorageError::io(path, 0, "open directory", &error))?;
-        directory.sync_all().map_err(|error| StorageError::io(path, 0, "sync directory", &error))
+        // A failed open is not a failed sync, so it may be retried.
+        let directory = File::open(path).map_err(failed(path, "open directory"))?;
+        directory.sync_all().map_err(failed(path, "sync directory"))
     }
 
-    /// For a directory the lock is the file `lock` in it; for any other path it is that file. It is made if missing.
+    /// Locks the file `lock` in a directory, or else `path` itself. Creates the file if necessary.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let path = lock_file(path);
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .read(true)
-            .write(true)
-            .open(&path)
-            .map_err(|error| StorageError::io(&path, 0, "lock", &error))?;
-        flock(file, &path, FlockOperation::NonBlockingLockExclusive)
+        let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path);
+        flock(file.map_err(failed(&path, "lock"))?, &path, FlockOperation::NonBlockingLockExclusive)
     }
 
-    /// Where the file cannot be written or made, a shared lock keeps nodes out as well. If it is missing, no node runs there.
+    /// If the lock file is not writable, a shared lock keeps nodes out just as well. If it is missing, no node is
+    /// running.
     fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         use io::ErrorKind::{NotFound, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
         match self.lock(path) {
@@ -171,7 +144,7 @@ impl Disk for RealDisk {
         let stat = retry_on_intr(|| rustix::fs::statvfs(path))
             .map_err(|error| StorageError::io(path, 0, "statvfs", &error.into()))?;
         if stat.f_blocks == 0 {
-            // ramfs, a tmpfs without a size and some FUSE file systems do not count: they are not full.
+            // ramfs, an unlimited tmpfs and some FUSE file systems report no size. That does not mean full.
             return Err(StorageError::io(path, 0, "statvfs", &std::io::ErrorKind::Unsupported.into()));
         }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
@@ -185,9 +158,9 @@ pub(super) struct RealFile {
     may_write: bool,
     /// For writes of whole blocks.
     direct: Option<DirectFile>,
-    /// To read past the page cache: opened when it is first asked for.
+    /// The handle for direct reads, opened on first use.
     past_cache: OnceLock<Option<File>>,
-    /// To write past it, the same.
+    /// The handle for direct bulk writes, opened on first use.
     write_past_cache: OnceLock<Option<DirectFile>>,
 }
 
@@ -196,7 +169,7 @@ impl RealFile {
         StorageError::io(&self.path, offset, operation, error)
     }
 
-    /// Ends a punch, by what the call said: a file system that has no holes gets zeros.
+    /// Handles the result of a punch. Writes zeros if the file system does not support holes.
     fn write_unless_punched(&self, offset: u64, length: u64, punched: Result<(), Errno>) -> Result<(), StorageError> {
         match punched {
             Ok(()) => Ok(()),
@@ -208,7 +181,8 @@ impl RealFile {
         }
     }
 
-    /// The file's identity (device and inode), the same whatever name it was opened by.
+    /// The file's device and inode, which do not depend on its name.
+    #[cfg(feature = "sim")]
     pub(super) fn identity(&self) -> Result<(u64, u64), StorageError> {
         identity(&self.file).map_err(|error| self.failed(0, "stat", &error))
     }
@@ -220,8 +194,8 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
     Ok((metadata.dev(), metadata.ino()))
 }
 
-/// Whether an error of `fallocate` says that this file system, or the sandbox around the process, has no such call. What
-/// is wrong with the file itself the write that follows says again.
+/// Whether the file system or a sandbox does not support `fallocate`. If the file itself is at fault, the fallback
+/// write reports that.
 fn is_unsupported(error: Errno) -> bool {
     [Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM, Errno::NODEV].contains(&error)
 }
@@ -240,7 +214,7 @@ impl DiskFile for RealFile {
             .map_err(|(at, error)| self.failed(at, "read", &error))
     }
 
-    /// The name may belong to another file by now (a recycled segment, a new generation): then this one is read as usual.
+    /// Falls back to a cached read if the path now names another file, such as a recycled segment.
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         let open = || open_direct_reader(&self.path).filter(|file| same_file(file, &self.file));
         if let Some(file) = self.past_cache.get_or_init(open)
@@ -264,12 +238,12 @@ impl DiskFile for RealFile {
         write_fully(parts, offset, some).map_err(|(at, error)| self.failed(at, "write", &error))
     }
 
-    /// The name may belong to another file by now, as for reads. A file that was opened to be read is not opened again to
-    /// be written: the usual write says what is wrong with that.
+    /// Falls back to cached writes if the path now names another file. A read-only handle also falls back, and then
+    /// fails.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
         let open = || {
             let direct = if self.may_write { DirectFile::open(&self.path) } else { None };
-            direct.filter(|direct| same_file(direct.file(), &self.file))
+            direct.filter(|direct| same_file(&direct.file, &self.file))
         };
         if let Some(direct) = self.write_past_cache.get_or_init(open)
             && direct.write_at(&[IoSlice::new(bytes)], offset).map_err(|error| self.failed(offset, "write", &error))?
@@ -309,49 +283,39 @@ impl DiskFile for RealFile {
         }
     }
 
-    /// Past the page cache where that is possible, else in pieces of 4 KiB: the page cache keeps what one call wrote in
-    /// one folio, as large as the call, and a sync after a small write into a folio writes all of it. A journal zeroed in
-    /// pieces of 1 MiB wrote 1 MiB for each sync.
+    /// Uses direct I/O if possible, and otherwise writes 4 KiB at a time. The page cache keeps one write in one folio,
+    /// so after zeroing in 1 MiB pieces every journal sync would write back 1 MiB.
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        const PIECE_BYTES: u64 = 4096;
-        const DIRECT_PIECE_BYTES: u64 = 1 << 20;
-        static ZEROS: [u8; DIRECT_PIECE_BYTES as usize] = [0; DIRECT_PIECE_BYTES as usize];
-        let mut direct = DirectFile::open(&self.path);
         let mut done = 0;
-        while done < length {
-            let zeros = |most: u64| {
-                let piece = (length - done).min(most);
-                [IoSlice::new(&ZEROS[..usize::try_from(piece).expect("a piece fits memory")])]
-            };
-            if let Some(file) = &direct {
-                let parts = zeros(DIRECT_PIECE_BYTES);
-                let written = file.write_at(&parts, offset + done);
-                if written.map_err(|error| self.failed(offset + done, "write", &error))? {
-                    done += parts[0].len() as u64;
-                    continue;
+        if let Some(direct) = DirectFile::open(&self.path) {
+            while done < length {
+                let (piece, at) = (zeros(length - done), offset + done);
+                if !direct.write_at(&[piece], at).map_err(|error| self.failed(at, "write", &error))? {
+                    break;
                 }
-                direct = None;
+                done += piece.len() as u64;
             }
-            let parts = zeros(PIECE_BYTES);
-            self.write_at(&parts, offset + done)?;
-            done += parts[0].len() as u64;
+        }
+        for done in (done..length).step_by(BLOCK) {
+            self.write_at(&[zeros(BLOCK_BYTES.min(length - done))], offset + done)?;
         }
         Ok(())
     }
 
-    /// Where the process may not have so many addresses (some kernels have 39 bits of them, and `ulimit -v` limits them),
-    /// the map is a power of two smaller; where the file system has no maps, there is none.
+    /// Maps less if address space is limited (39-bit kernels, `ulimit -v`). Returns `None` if the file system cannot
+    /// map.
     fn map(&self, length: u64) -> Result<Option<FileMap>, StorageError> {
-        map_what_can_be_had(length, |length| FileMap::new(&self.file, &self.path, length))
+        map_within_limits(length, |length| FileMap::new(&self.file, &self.path, length))
             .map_err(|error| self.failed(0, "map", &error))
     }
 }
 
-/// A map smaller than this is of no use: the rest of the process needs addresses, too.
+/// With less address space than this, the file is not mapped: the rest of the process needs it.
 const SMALLEST_MAP_BYTES: u64 = 1 << 30;
 
-/// Maps `length` bytes, or half of the most that can be had: the other half is for memory, threads and further maps.
-fn map_what_can_be_had<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::Result<Option<T>> {
+/// Maps `length` bytes, or else half of the largest possible map. The other half is left for heap, stacks and other
+/// maps.
+fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::Result<Option<T>> {
     let is_too_long = |error: &io::Error| {
         error.kind() == io::ErrorKind::OutOfMemory || error.raw_os_error() == Some(Errno::AGAIN.raw_os_error())
     };
@@ -375,25 +339,25 @@ fn map_what_can_be_had<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io
     }
 }
 
-/// What is written by one call at most; larger writes are written in several.
+/// The largest direct write. Larger writes are split.
 const CALL_BYTES: usize = 2 << 20;
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// A second handle of a file.
+/// A second handle to a file, for direct writes.
 struct DirectFile {
     file: File,
     buffer: Mutex<Vec<u8>>,
     refused: AtomicBool,
 }
 
-/// Opens a file past the page cache; `None` where the file system cannot.
+/// Opens a file with `O_DIRECT`, if the file system supports it.
 fn open_direct(options: &mut OpenOptions, path: &Path) -> Option<File> {
     let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
     options.custom_flags(flags).open(path).ok()
 }
 
-/// Reads as much of `buffer` as the file has from `offset`, which is a multiple of the block. The kernel writes what is
-/// dirty of the range first. `None` where the file cannot be read so.
+/// Reads directly from the block-aligned `offset`; the kernel flushes dirty pages of the range first. Returns `None` if
+/// direct reads are not supported.
 fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
     let mut memory = vec![0; buffer.len().next_multiple_of(BLOCK) + BLOCK];
     let start = memory.as_ptr().align_offset(BLOCK);
@@ -405,7 +369,7 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option
             Ok(0) => break,
             Ok(more) => got += more,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // Another alignment is wanted, or the file ended within a block and the rest of it is asked for.
+            // The device needs a larger alignment, or a short read at the end of the file left the offset unaligned.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && got == 0 => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => break,
             Err(error) => return Err(error),
@@ -416,25 +380,18 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option
     Ok(Some(got))
 }
 
-/// A handle to read so.
 fn open_direct_reader(path: &Path) -> Option<File> {
     open_direct(OpenOptions::new().read(true), path)
 }
 
 impl DirectFile {
-    /// `None` where the file system has no such writes.
     fn open(path: &Path) -> Option<Self> {
         let file = open_direct(OpenOptions::new().write(true), path)?;
         Some(Self { file, buffer: Mutex::default(), refused: AtomicBool::new(false) })
     }
 
-    /// The handle.
-    fn file(&self) -> &File {
-        &self.file
-    }
-
-    /// Writes all of `parts` from `offset`. `false` where it cannot be written so: nothing of it counts then, and it
-    /// is to be written otherwise.
+    /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller must then repeat the
+    /// whole write through the cache.
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<bool> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         let aligned = offset.is_multiple_of(BLOCK_BYTES) && length.is_multiple_of(BLOCK);
@@ -442,20 +399,20 @@ impl DirectFile {
             return Ok(false);
         }
         let mut buffer = self.buffer.lock();
-        let room = length.min(CALL_BYTES);
-        if buffer.len() < room + BLOCK {
-            buffer.resize(room + BLOCK, 0);
+        let capacity = length.min(CALL_BYTES);
+        if buffer.len() < capacity + BLOCK {
+            buffer.resize(capacity + BLOCK, 0);
         }
         let start = buffer.as_ptr().align_offset(BLOCK);
-        let bytes = &mut buffer[start..start + room];
+        let bytes = &mut buffer[start..start + capacity];
         let (mut filled, mut offset) = (0, offset);
         for part in parts {
             let mut rest = &part[..];
             while !rest.is_empty() {
-                let (now, later) = rest.split_at(rest.len().min(room - filled));
+                let (now, later) = rest.split_at(rest.len().min(capacity - filled));
                 bytes[filled..filled + now.len()].copy_from_slice(now);
                 (filled, rest) = (filled + now.len(), later);
-                if filled == room {
+                if filled == capacity {
                     if !self.write(&bytes[..filled], offset)? {
                         return Ok(false);
                     }
@@ -466,11 +423,11 @@ impl DirectFile {
         Ok(filled == 0 || self.write(&bytes[..filled], offset)?)
     }
 
-    /// One call; `false` where this file cannot be written so.
+    /// Writes one aligned buffer. Returns `false` if the file rejects direct writes.
     fn write(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
         match self.file.write_all_at(bytes, offset) {
             Ok(()) => Ok(true),
-            // This device wants another alignment, or the file system only let itself be opened so.
+            // The device needs a larger alignment, or the file system accepts `O_DIRECT` only on open.
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
                 self.refused.store(true, Ordering::Relaxed);
                 Ok(false)
@@ -480,8 +437,7 @@ impl DirectFile {
     }
 }
 
-/// Fills `buffer` from `offset` on, as far as the file goes; returns how much. `some` reads a part of it, and 0 bytes
-/// at the end of the file only. An error comes with the place where it happened.
+/// Calls `some` until `buffer` is full or the file ends. Returns the bytes read, or the error with its offset.
 pub(super) fn read_fully(
     buffer: &mut [u8],
     offset: u64,
@@ -500,8 +456,7 @@ pub(super) fn read_fully(
     Ok(done)
 }
 
-/// Writes all of `parts` from `offset` on. `some` writes a part of it; that it writes nothing is an error. An error
-/// comes with the place where it happened: what is before it was written.
+/// Calls `some` until all `parts` are written. An error comes with its offset; all earlier bytes were written.
 pub(super) fn write_fully(
     parts: &[IoSlice<'_>],
     offset: u64,
@@ -510,7 +465,7 @@ pub(super) fn write_fully(
     let mut parts = parts.to_vec();
     let mut rest = &mut parts[..];
     let mut at = offset;
-    // Drops leading empty parts, so that a write of 0 bytes below means trouble.
+    // Skips leading empty parts, so that a result of 0 below is always an error.
     IoSlice::advance_slices(&mut rest, 0);
     while !rest.is_empty() {
         match some(rest, at) {

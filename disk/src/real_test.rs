@@ -1,9 +1,9 @@
 
 use super::*;
 
-/// What a file system without holes says, given to the code that hears it.
+/// Uses the errors that file systems without holes return.
 #[test]
-fn where_no_hole_can_be_punched_zeros_are_written() {
+fn punch_falls_back_to_writing_zeros() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("file");
     for error in [Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM] {
@@ -15,27 +15,27 @@ fn where_no_hole_can_be_punched_zeros_are_written() {
         let mut expected = bytes;
         expected[8192..8192 + (5 << 20)].fill(0);
         expected[(9 << 20) - 100..].fill(0);
-        assert!(std::fs::read(&path).expect("readable") == expected, "{error}: and no byte longer");
+        assert!(std::fs::read(&path).expect("readable") == expected, "{error}: wrong content or length");
     }
     let file = RealDisk::open_file(&path, OpenMode::Write).expect("open");
-    file.write_unless_punched(0, 100, Err(Errno::IO)).expect_err("a disk that fails is no such file system");
+    file.write_unless_punched(0, 100, Err(Errno::IO)).expect_err("EIO has no fallback");
 }
 
 #[test]
-fn a_map_leaves_half_of_the_addresses_that_can_be_had() {
-    let had = |limit: u64, kind: io::ErrorKind| {
-        map_what_can_be_had(1 << 40, |length| if length <= limit { Ok(length) } else { Err(kind.into()) })
+fn a_map_leaves_half_of_the_addresses_when_they_are_limited() {
+    let mapped = |limit: u64, kind: io::ErrorKind| {
+        map_within_limits(1 << 40, |length| if length <= limit { Ok(length) } else { Err(kind.into()) })
     };
-    assert_eq!(had(1 << 40, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 40));
-    assert_eq!(had(500_000_000 << 10, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 37));
-    assert_eq!(had(3 << 30, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 30));
-    assert_eq!(had(1 << 30, io::ErrorKind::OutOfMemory).expect("no failure"), None);
-    had(0, io::ErrorKind::PermissionDenied).expect_err("another matter");
-    let none = map_what_can_be_had(1 << 40, |_| Err::<(), _>(Errno::NODEV.into()));
+    assert_eq!(mapped(1 << 40, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 40));
+    assert_eq!(mapped(500_000_000 << 10, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 37));
+    assert_eq!(mapped(3 << 30, io::ErrorKind::OutOfMemory).expect("a map"), Some(1 << 30));
+    assert_eq!(mapped(1 << 30, io::ErrorKind::OutOfMemory).expect("no failure"), None);
+    mapped(0, io::ErrorKind::PermissionDenied).expect_err("not an address space limit");
+    let none = map_within_limits(1 << 40, |_| Err::<(), _>(Errno::NODEV.into()));
     assert_eq!(none.expect("no failure"), None);
 }
 
-/// Calls that take 1, 2, 3... bytes, every third of them interrupted.
+/// Transfers 1, 2, 3... bytes per call. Every third call is interrupted.
 fn pieces() -> impl FnMut(usize) -> Result<usize, Error> {
     let mut call = 0;
     move |most| {
@@ -45,7 +45,7 @@ fn pieces() -> impl FnMut(usize) -> Result<usize, Error> {
 }
 
 #[test]
-fn what_is_taken_in_pieces_is_whole_for_the_caller() {
+fn short_and_interrupted_calls_are_continued() {
     let file: Vec<u8> = (0..100).collect();
     let mut piece = pieces();
     let mut buffer = [0; 60];
@@ -69,7 +69,7 @@ fn what_is_taken_in_pieces_is_whole_for_the_caller() {
 }
 
 #[test]
-fn an_error_says_where_and_nothing_is_tried_again() {
+fn an_error_has_its_offset_and_is_not_retried() {
     let mut calls = 0;
     let failed = read_fully(&mut [0; 10], 100, |_, _| {
         calls += 1;

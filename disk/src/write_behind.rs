@@ -1,12 +1,11 @@
-//! Writing a file while the next bytes of it are made: a thread writes, past the page cache, what its owner hands over.
+//! Writes a file on a background thread, with direct I/O, while the caller produces the next bytes.
 //!
-//! Past the cache a write takes as long as the disk does, so whoever also reads and hashes would do nothing meanwhile; and
-//! through the cache it would only look faster: gigabytes are collected in memory, and the sync at the end, and with it
-//! the sync of everybody else on this disk, waits until they are written.
+//! A direct write blocks until the disk is done, which would idle a caller that also reads and hashes. Cached writes
+//! only look faster: gigabytes of dirty pages delay the final sync, and every other sync on that disk.
 //!
-//! What is promised: pieces are written in the order in which they were handed over, none behind one that failed. What was
-//! handed over is written once [`WriteBehind::wait`] has returned without an error, and durable after a sync that begins
-//! behind that, not before. Memory: [`WAITING`] pieces, the one that is being written, and the one that its owner fills.
+//! Pieces are written in order, and the first failure stops all writing. They are in the file once
+//! [`WriteBehind::wait`] succeeds, and durable after a later sync. Memory use is [`WAITING`] queued pieces, plus the
+//! pieces being written and filled.
 
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -17,16 +16,16 @@ use bytes::Bytes;
 use crate::DiskFile;
 use crate::error::StorageError;
 
-/// So many pieces wait for the thread at most.
+/// The capacity of the queue.
 const WAITING: usize = 2;
 
-/// A piece of a file, and where it goes.
+/// Bytes and their file offset.
 type Piece = (Bytes, u64);
 
 /// A file that is written from another thread.
 pub struct WriteBehind {
     file: Arc<dyn DiskFile>,
-    /// There since the first piece, until it is waited for.
+    /// Runs from the first piece until `wait`.
     thread: Option<Thread>,
     failed: Option<StorageError>,
 }
@@ -37,13 +36,13 @@ struct Thread {
 }
 
 impl WriteBehind {
-    /// Nothing is written, and no thread started, before the first piece comes.
+    /// Wraps `file`. The thread starts with the first write.
     pub fn new(file: Arc<dyn DiskFile>) -> Self {
         Self { file, thread: None, failed: None }
     }
 
-    /// Hands over a piece, of whole blocks, as [`DiskFile::write_past_cache`] wants them. Waits while others wait. The
-    /// error may be that of an earlier piece; after one, nothing more is written.
+    /// Queues whole blocks for [`DiskFile::write_past_cache`]. Blocks while the queue is full. The error may come from
+    /// an earlier piece.
     pub fn write(&mut self, bytes: Bytes, offset: u64) -> Result<(), StorageError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -61,7 +60,7 @@ impl WriteBehind {
         unreachable!("the thread takes pieces until one fails, or until it is waited for");
     }
 
-    /// Waits until all that was handed over is written.
+    /// Waits until all queued pieces are written.
     pub fn wait(&mut self) -> Result<(), StorageError> {
         if let Some(Thread { pieces, handle }) = self.thread.take() {
             drop(pieces);
@@ -75,8 +74,8 @@ impl WriteBehind {
 impl Thread {
     fn start(file: Arc<dyn DiskFile>) -> Result<Self, StorageError> {
         let path = file.path().to_path_buf();
-        let (pieces, handed_over) = sync_channel::<Piece>(WAITING);
-        let write = move || handed_over.iter().try_for_each(|(bytes, offset)| file.write_past_cache(&bytes, offset));
+        let (pieces, queue) = sync_channel::<Piece>(WAITING);
+        let write = move || queue.iter().try_for_each(|(bytes, offset)| file.write_past_cache(&bytes, offset));
         let started = std::thread::Builder::new().name("write-behind".into()).spawn(write);
         let handle = started.map_err(|error| StorageError::io(path, 0, "start a thread to write", &error))?;
         Ok(Self { pieces, handle })
@@ -84,12 +83,11 @@ impl Thread {
 }
 
 impl Drop for WriteBehind {
-    /// What is dropped without having been waited for is wanted by nobody, but the thread must not outlive its owner: he
-    /// removes the file, and may begin another under its name.
+    /// Joins the thread, because the owner may delete the file and reuse its name.
     fn drop(&mut self) {
         if let Some(Thread { pieces, handle }) = self.thread.take() {
             drop(pieces);
-            // Nobody wants to know whether it was written.
+            // The file is abandoned, so the result does not matter.
             let _ = handle.join();
         }
     }
@@ -114,57 +112,57 @@ mod tests {
     }
 
     #[test]
-    fn what_was_handed_over_is_there_once_it_was_waited_for() {
+    fn all_pieces_are_written_after_wait() {
         let folder = tempfile::tempdir().expect("a folder");
         let real: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let simulated: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         for (disk, path) in [(real, folder.path().join("file")), (simulated, Path::new("/file").to_path_buf())] {
-            let file = disk.open(&path, OpenMode::CreateNew).expect("made");
-            let mut behind = WriteBehind::new(file.clone());
-            behind.wait().expect("nothing was handed over");
+            let file = disk.open(&path, OpenMode::CreateNew).expect("created");
+            let mut writer = WriteBehind::new(file.clone());
+            writer.wait().expect("nothing is queued");
             let expected: Vec<u8> = pieces(20).flat_map(|(bytes, _)| bytes).collect();
             for (bytes, offset) in pieces(20) {
-                behind.write(bytes, offset).expect("taken");
+                writer.write(bytes, offset).expect("taken");
             }
-            behind.wait().expect("written");
+            writer.wait().expect("written");
             assert!(contents(&*file) == expected);
-            // And it goes on.
-            behind.write(Bytes::from(vec![77; BLOCK_BYTES as usize]), 0).expect("taken");
-            behind.wait().expect("written");
+            // The writer is reusable after `wait`.
+            writer.write(Bytes::from(vec![77; BLOCK_BYTES as usize]), 0).expect("taken");
+            writer.wait().expect("written");
             assert_eq!(contents(&*file)[0], 77);
         }
     }
 
     #[test]
-    fn nothing_is_written_behind_a_piece_that_failed_and_the_error_stays() {
+    fn the_first_failure_stops_all_writing() {
         for failing in 0..6 {
             let disk = SimDisk::new(1);
-            let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("made");
+            let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("created");
             file.set_len(6 * BLOCK_BYTES).expect("works");
             disk.plan(Trouble::new(Fault::FailWrite).after(failing));
-            let mut behind = WriteBehind::new(file.clone());
-            let refused = pieces(6).any(|(bytes, offset)| behind.write(bytes, offset).is_err());
-            behind.wait().expect_err("a piece failed");
-            behind.wait().expect_err("it did");
-            behind.write(Bytes::from(vec![9; BLOCK_BYTES as usize]), 0).expect_err("nothing more is written");
-            assert!(!refused || failing < 5, "a refusal says that an earlier one failed");
+            let mut writer = WriteBehind::new(file.clone());
+            let refused = pieces(6).any(|(bytes, offset)| writer.write(bytes, offset).is_err());
+            writer.wait().expect_err("a piece failed");
+            writer.wait().expect_err("the error persists");
+            writer.write(Bytes::from(vec![9; BLOCK_BYTES as usize]), 0).expect_err("nothing more is written");
+            assert!(!refused || failing < 5, "write reports only earlier failures");
             let found = contents(&*file);
-            let behind_it = &found[(failing as usize + 1) * BLOCK_BYTES as usize..];
-            assert!(behind_it.iter().all(|byte| *byte == 0), "written behind piece {failing}");
+            let after_it = &found[(failing as usize + 1) * BLOCK_BYTES as usize..];
+            assert!(after_it.iter().all(|byte| *byte == 0), "written after piece {failing}");
             let before_it = &found[..failing as usize * BLOCK_BYTES as usize];
             assert!(before_it.iter().all(|byte| *byte != 0), "not written before piece {failing}");
         }
     }
 
     #[test]
-    fn nothing_is_written_once_it_was_dropped() {
+    fn dropping_ends_the_thread() {
         let disk = SimDisk::new(1);
-        let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("made");
-        let mut behind = WriteBehind::new(file.clone());
+        let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("created");
+        let mut writer = WriteBehind::new(file.clone());
         for (bytes, offset) in pieces(3) {
-            behind.write(bytes, offset).expect("taken");
+            writer.write(bytes, offset).expect("taken");
         }
-        drop(behind);
+        drop(writer);
         assert_eq!(Arc::strong_count(&file), 1, "the thread has ended");
     }
 }

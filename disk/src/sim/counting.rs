@@ -1,4 +1,4 @@
-//! A door that counts what goes through another, by kind of file.
+//! A disk wrapper that counts writes and syncs by kind of file.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::error::StorageError;
 use crate::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode};
 
-/// What a file is, by its path.
+/// The kind of a file, derived from its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileClass {
     /// A segment of the journal.
     Journal,
-    /// A spare segment being prepared: no part of any commit.
+    /// A spare segment being prepared. Its writes are not part of any commit.
     Spare,
     /// The data file.
     Data,
@@ -43,7 +43,7 @@ impl FileClass {
     }
 }
 
-/// What happened to the files of one class.
+/// The counts for one class of files.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Count {
     /// Positioned writes.
@@ -80,7 +80,7 @@ pub struct DiskCounts {
 
 impl std::ops::Sub for DiskCounts {
     type Output = Self;
-    /// What happened since `before`.
+    /// The counts since `before`.
     fn sub(self, before: Self) -> Self {
         Self {
             journal: self.journal - before.journal,
@@ -100,7 +100,7 @@ struct Counters {
     bytes: AtomicU64,
 }
 
-/// Counts and passes on.
+/// Counts the writes and syncs of another disk.
 #[derive(Clone)]
 pub struct CountingDisk {
     inner: Arc<dyn Disk>,
@@ -108,13 +108,13 @@ pub struct CountingDisk {
 }
 
 impl CountingDisk {
-    /// Wraps a door.
+    /// Wraps a disk.
     #[must_use]
     pub fn new(inner: Arc<dyn Disk>) -> Self {
         Self { inner, counters: Arc::default() }
     }
 
-    /// What was counted so far. An operation counts when it has succeeded.
+    /// The current counts. Only successful operations count.
     #[must_use]
     pub fn snapshot(&self) -> DiskCounts {
         let of = |class: FileClass| {
@@ -153,6 +153,11 @@ impl CountingFile {
     fn counters(&self) -> &Counters {
         &self.counters[self.class as usize]
     }
+
+    fn count_write(&self, bytes: u64) {
+        self.counters().writes.fetch_add(1, Ordering::SeqCst);
+        self.counters().bytes.fetch_add(bytes, Ordering::SeqCst);
+    }
 }
 
 impl FileInFront for CountingFile {
@@ -160,17 +165,10 @@ impl FileInFront for CountingFile {
         &*self.inner
     }
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        self.inner.write_at(parts, offset)?;
-        let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        self.counters().writes.fetch_add(1, Ordering::SeqCst);
-        self.counters().bytes.fetch_add(bytes as u64, Ordering::SeqCst);
-        Ok(())
+        self.inner.write_at(parts, offset).map(|()| self.count_write(parts.iter().map(|part| part.len() as u64).sum()))
     }
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        self.inner.write_past_cache(bytes, offset)?;
-        self.counters().writes.fetch_add(1, Ordering::SeqCst);
-        self.counters().bytes.fetch_add(bytes.len() as u64, Ordering::SeqCst);
-        Ok(())
+        self.inner.write_past_cache(bytes, offset).map(|()| self.count_write(bytes.len() as u64))
     }
     fn sync_data(&self) -> Result<(), StorageError> {
         self.inner.sync_data()?;
@@ -178,10 +176,7 @@ impl FileInFront for CountingFile {
         Ok(())
     }
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        self.inner.write_zeros(offset, length)?;
-        self.counters().writes.fetch_add(1, Ordering::SeqCst);
-        self.counters().bytes.fetch_add(length, Ordering::SeqCst);
-        Ok(())
+        self.inner.write_zeros(offset, length).map(|()| self.count_write(length))
     }
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         self.inner.allocate(offset, length)
@@ -197,11 +192,11 @@ mod tests {
     use crate::{Disk, OpenMode, RealDisk, join};
 
     #[test]
-    fn counts_by_class_what_succeeded() {
+    fn counts_successful_calls_by_class() {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = CountingDisk::new(Arc::new(RealDisk::new()));
         let path = |parts: &[&str]| join(folder.path(), parts);
-        disk.create_dir_all(&path(&["g1", "journal"])).expect("made");
+        disk.create_dir_all(&path(&["g1", "journal"])).expect("created");
         let files = [
             vec!["vote"],
             vec!["node.meta"],

@@ -1,33 +1,30 @@
-//! Troubles that a test plans: which call of which file goes wrong, and how.
-//!
-//! The dice of a simulated disk.
+//! Fault injection: which call on which file fails, and how.
 
 use std::ffi::OsString;
 use std::path::Path;
 
-/// How a call goes wrong.
+/// How a call fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// A read fails with `EIO`.
     FailRead,
-    /// A write, a change of length or a punch fails with `EIO`; a write has written some of its units by then.
+    /// A write, length change or punch fails with `EIO`. A write may be partly done.
     FailWrite,
-    /// A sync of a file fails with `EIO`, and gives up what it should have written.
+    /// A file sync fails with `EIO` and abandons the unsynced data.
     FailSync,
-    /// A sync of a directory fails with `EIO`; its names go on being not durable.
+    /// A directory sync fails with `EIO`. Its changes stay pending.
     FailSyncDirectory,
-    /// A write or a growth fails with `ENOSPC`; a write has written some of its units by then.
+    /// A write or length change fails with `ENOSPC`. A write may be partly done.
     NoSpace,
     /// A file or directory cannot be opened: too many are (`EMFILE`).
     TooManyOpen,
-    /// A write is acknowledged and never happens: a stale block is left.
+    /// A write is acknowledged but dropped, which leaves stale data.
     LostWrite,
-    /// A write is acknowledged and lands so many bytes further on in the same file, as far as the file goes; where it
-    /// should have been, a stale block is left.
+    /// A write is acknowledged but lands this many bytes later, clipped to the end of the file.
     MisdirectedWrite(u64),
 }
 
-/// The kinds of calls that can go wrong.
+/// The kinds of calls that can fail or stall.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call {
     /// `read_at`.
@@ -45,7 +42,7 @@ pub enum Call {
 }
 
 impl Fault {
-    fn is_of(self, call: Call) -> bool {
+    fn applies_to(self, call: Call) -> bool {
         match self {
             Self::FailRead => call == Call::Read,
             Self::FailWrite | Self::NoSpace => matches!(call, Call::Write | Call::Change),
@@ -57,7 +54,7 @@ impl Fault {
     }
 }
 
-/// A fault, and when it happens: by default once, at the next call of its kind, of any file.
+/// A fault and its trigger. By default it fires once, at the next matching call on any file.
 #[derive(Clone, Debug)]
 pub struct Trouble {
     fault: Fault,
@@ -68,34 +65,34 @@ pub struct Trouble {
 }
 
 impl Trouble {
-    /// Of the next call that this fault can happen to.
+    /// Fires `fault` at the next call that it applies to.
     #[must_use]
     pub fn new(fault: Fault) -> Self {
         Self { fault, place: None, after: 0, times: 1, one_in: 1 }
     }
 
-    /// Only of files whose path has this part: `data`, `journal`, `node.meta`, `vote`, ...
+    /// Matches only paths with this component: `data`, `journal`, `node.meta`, `vote`, ...
     #[must_use]
     pub fn of(self, part: &str) -> Self {
         Self { place: Some(part.into()), ..self }
     }
 
-    /// So many calls go well first.
+    /// Skips this many matching calls first.
     #[must_use]
     pub fn after(self, calls: u64) -> Self {
         Self { after: calls, ..self }
     }
 
-    /// So many calls go wrong.
+    /// Fires this many times.
     #[must_use]
     pub fn times(self, times: u64) -> Self {
         Self { times, ..self }
     }
 
-    /// One call in so many goes wrong, by the dice of the disk's seed.
+    /// Fires with a probability of 1 in `calls`, determined by the disk's seed.
     ///
     /// # Panics
-    /// When it is 0.
+    /// If `calls` is 0.
     #[must_use]
     pub fn one_in(self, calls: u64) -> Self {
         assert!(calls > 0, "one in 0 calls");
@@ -106,16 +103,16 @@ impl Trouble {
         self.place.as_ref().is_none_or(|part| path.iter().any(|found| found == part))
     }
 
-    /// Whether it happens now.
-    fn strikes(&mut self, call: Call, path: &Path, chance: &mut Chance) -> Option<Fault> {
-        if self.times == 0 || !self.fault.is_of(call) || !self.is_at(path) {
+    /// Counts a call, and returns the fault if it fires.
+    fn fires(&mut self, call: Call, path: &Path, random: &mut SplitMix) -> Option<Fault> {
+        if self.times == 0 || !self.fault.applies_to(call) || !self.is_at(path) {
             return None;
         }
         if self.after > 0 {
             self.after -= 1;
             return None;
         }
-        if self.one_in > 1 && !chance.draw().is_multiple_of(self.one_in) {
+        if self.one_in > 1 && !random.draw().is_multiple_of(self.one_in) {
             return None;
         }
         self.times -= 1;
@@ -123,48 +120,33 @@ impl Trouble {
     }
 }
 
-/// All that is planned.
-pub(super) struct Troubles {
-    planned: Vec<Trouble>,
-    pub chance: Chance,
-    /// Reads and writes are taken in pieces.
+/// The planned faults and stalls of a disk.
+#[derive(Default)]
+pub(super) struct FaultPlan {
+    pub planned: Vec<Trouble>,
+    pub random: SplitMix,
+    /// Whether reads and writes may be short.
     pub short: bool,
-    /// Calls that block, with the part of the path that they are of.
+    /// Active stalls, as (id, kind of call, path component).
     pub stalls: Vec<(u64, Call, OsString)>,
     /// How many calls block now.
     pub stalled: usize,
     pub next_stall: u64,
     /// How many faults have happened.
-    pub struck: u64,
+    pub fired: u64,
 }
 
-impl Troubles {
-    pub fn new(seed: u64) -> Self {
-        Self {
-            planned: Vec::new(),
-            chance: Chance::new(seed ^ 0x7472_6F75_626C_6573),
-            short: false,
-            stalls: Vec::new(),
-            stalled: 0,
-            next_stall: 0,
-            struck: 0,
-        }
+impl FaultPlan {
+    pub fn new(seed: u64, short: bool) -> Self {
+        Self { random: SplitMix(seed ^ 0x7472_6F75_626C_6573), short, ..Self::default() }
     }
 
-    pub fn plan(&mut self, trouble: Trouble) {
-        self.planned.push(trouble);
-    }
-
-    pub fn forget(&mut self) {
-        self.planned.clear();
-    }
-
-    /// What happens to a call, if anything does.
-    pub fn strike(&mut self, call: Call, path: &Path) -> Option<Fault> {
-        let chance = &mut self.chance;
-        let fault = self.planned.iter_mut().find_map(|trouble| trouble.strikes(call, path, chance))?;
+    /// The fault to inject into this call, if any.
+    pub fn fire(&mut self, call: Call, path: &Path) -> Option<Fault> {
+        let random = &mut self.random;
+        let fault = self.planned.iter_mut().find_map(|trouble| trouble.fires(call, path, random))?;
         self.planned.retain(|trouble| trouble.times > 0);
-        self.struck += 1;
+        self.fired += 1;
         Some(fault)
     }
 
@@ -172,24 +154,20 @@ impl Troubles {
         self.stalls.iter().any(|(_, stalled, part)| *stalled == call && path.iter().any(|found| found == part))
     }
 
-    /// How many of `length` bytes a call takes.
+    /// How many of `length` bytes the next call transfers.
     pub fn piece(&mut self, length: usize) -> usize {
-        if !self.short || length < 2 || self.chance.draw().is_multiple_of(2) {
+        if !self.short || length < 2 || self.random.draw().is_multiple_of(2) {
             return length;
         }
-        1 + self.chance.below(length - 1)
+        1 + self.random.below(length - 1)
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014): a small generator whose every seed is good.
-#[derive(Clone)]
-pub(super) struct Chance(u64);
+/// SplitMix64 (Steele, Lea, Flood 2014): a small random generator that works with any seed.
+#[derive(Default)]
+pub(super) struct SplitMix(pub u64);
 
-impl Chance {
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
+impl SplitMix {
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -198,7 +176,7 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0 to `end`, without it.
+    /// A number in `0..end`.
     pub fn below(&mut self, end: usize) -> usize {
         usize::try_from(self.draw() % end as u64).expect("below an index")
     }

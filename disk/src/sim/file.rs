@@ -8,20 +8,20 @@ use parking_lot::MutexGuard;
 
 use crate::error::StorageError;
 use crate::real::{read_fully, write_fully};
-use crate::sim::Shared;
+use crate::sim::SimShared;
 use crate::sim::faults::{Call, Fault};
 use crate::sim::inode::Inode;
-use crate::sim::state::{World, failed};
+use crate::sim::state::{SimState, failed};
 use crate::{DiskFile, FileMap};
 
 pub(super) struct SimFile {
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SimShared>,
     pub inode: u64,
     pub path: PathBuf,
     pub writable: bool,
 }
 
-/// A file is at most this long, in bytes: it is held in memory.
+/// Files are held in memory, so their size is limited.
 const MAX_FILE_BYTES: u64 = 1 << 32;
 
 fn injected() -> Error {
@@ -38,7 +38,7 @@ impl SimFile {
         fits.ok_or_else(|| failed(&self.path, "access", ErrorKind::FileTooLarge))
     }
 
-    fn enter(&self, call: Call) -> MutexGuard<'_, World> {
+    fn enter(&self, call: Call) -> MutexGuard<'_, SimState> {
         self.shared.enter(call, &self.path)
     }
 
@@ -46,7 +46,7 @@ impl SimFile {
         if self.writable { Ok(()) } else { Err(failed(&self.path, "write", ErrorKind::PermissionDenied)) }
     }
 
-    /// A change of length, or zeros: counted as one operation.
+    /// Changes the length or punches a hole, as one operation.
     fn change(
         &self,
         operation: &'static str,
@@ -54,73 +54,69 @@ impl SimFile {
         change: impl FnOnce(&mut Inode, u64),
     ) -> Result<(), StorageError> {
         self.may_write()?;
-        let mut world = self.enter(Call::Change);
-        let number = world.operate(&self.path)?;
-        match world.troubles.strike(Call::Change, &self.path) {
+        let mut state = self.enter(Call::Change);
+        let number = state.operate(&self.path)?;
+        match state.faults.fire(Call::Change, &self.path) {
             Some(Fault::FailWrite) => return Err(StorageError::io(&self.path, 0, operation, &injected())),
             Some(Fault::NoSpace) => return Err(StorageError::io(&self.path, 0, operation, &full())),
             _ => {}
         }
-        if !world.has_space(self.inode, length) {
+        if !state.has_space(self.inode, length) {
             return Err(failed(&self.path, operation, ErrorKind::StorageFull));
         }
-        change(world.inode_mut(self.inode), number);
+        change(state.inode_mut(self.inode), number);
         Ok(())
     }
 
-    /// One call to read: as much as it takes.
+    /// One read call, which may be short.
     fn read_some(&self, buffer: &mut [u8], offset: u64) -> Result<usize, Error> {
-        let mut world = self.enter(Call::Read);
-        if world.power_is_gone() {
-            return Err(World::gone());
+        let mut state = self.enter(Call::Read);
+        if state.power_is_gone() {
+            return Err(SimState::gone());
         }
-        if world.troubles.strike(Call::Read, &self.path).is_some() {
+        if state.faults.fire(Call::Read, &self.path).is_some() {
             return Err(injected());
         }
-        let length = world.inodes[&self.inode].current.len();
+        let length = state.inodes[&self.inode].current.len();
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(length);
         let most = buffer.len().min(length - from);
-        let got = world.troubles.piece(most);
-        world.inodes[&self.inode].current.read(from, &mut buffer[..got]);
+        let got = state.faults.piece(most);
+        state.inodes[&self.inode].current.read(from, &mut buffer[..got]);
         Ok(got)
     }
 
-    /// One call to write: as much as it takes, which ends where a unit does. Counted as one operation.
+    /// One write call, which may stop short at a unit boundary. Counts as one operation.
     fn write_some(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<usize, Error> {
-        let mut world = self.enter(Call::Write);
-        let Some(number) = world.count() else { return Err(World::gone()) };
+        let mut state = self.enter(Call::Write);
+        let Some(number) = state.count() else { return Err(SimState::gone()) };
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         let at = usize::try_from(offset).expect("checked before");
-        let fault = world.troubles.strike(Call::Write, &self.path);
-        let unit = world.unit_bytes;
-        // Down to where a unit of the file ends.
+        let fault = state.faults.fire(Call::Write, &self.path);
+        let unit = state.unit_bytes;
+        // Rounds a length down to a unit boundary of the file.
         let whole = |taken: usize| ((at + taken) / unit * unit).saturating_sub(at);
-        let mut taken = world.troubles.piece(bytes.len());
-        if taken < bytes.len() && whole(taken) > 0 {
-            taken = whole(taken);
-        } else {
-            taken = bytes.len();
-        }
-        let no_space = !world.has_space(self.inode, offset + taken as u64);
+        let piece = state.faults.piece(bytes.len());
+        let taken = if piece < bytes.len() && whole(piece) > 0 { whole(piece) } else { bytes.len() };
+        let no_space = !state.has_space(self.inode, offset + taken as u64);
         match fault {
             Some(Fault::FailWrite | Fault::NoSpace) => {
-                let part = world.troubles.chance.below(bytes.len() + 1);
+                let part = state.faults.random.below(bytes.len() + 1);
                 if whole(part) > 0 && !no_space {
-                    world.inode_mut(self.inode).write(number, at, &bytes[..whole(part)]);
+                    state.inode_mut(self.inode).write(number, at, &bytes[..whole(part)]);
                 }
                 Err(if fault == Some(Fault::NoSpace) { full() } else { injected() })
             }
             _ if no_space => Err(full()),
             Some(Fault::LostWrite) => Ok(bytes.len()),
             Some(Fault::MisdirectedWrite(by)) => {
-                let length = world.inodes[&self.inode].current.len();
+                let length = state.inodes[&self.inode].current.len();
                 let place = at.saturating_add(usize::try_from(by).expect("within memory")).min(length);
                 let fits = bytes.len().min(length - place);
-                world.inode_mut(self.inode).write(number, place, &bytes[..fits]);
+                state.inode_mut(self.inode).write(number, place, &bytes[..fits]);
                 Ok(bytes.len())
             }
             _ => {
-                world.inode_mut(self.inode).write(number, at, &bytes[..taken]);
+                state.inode_mut(self.inode).write(number, at, &bytes[..taken]);
                 Ok(taken)
             }
         }
@@ -146,10 +142,10 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&self) -> Result<(), StorageError> {
-        let mut world = self.enter(Call::Sync);
-        world.operate(&self.path)?;
-        let fails = world.troubles.strike(Call::Sync, &self.path).is_some();
-        let inode = world.inode_mut(self.inode);
+        let mut state = self.enter(Call::Sync);
+        state.operate(&self.path)?;
+        let fails = state.faults.fire(Call::Sync, &self.path).is_some();
+        let inode = state.inode_mut(self.inode);
         if fails {
             inode.fail_sync();
             return Err(StorageError::io(&self.path, 0, "sync", &injected()));
@@ -159,9 +155,9 @@ impl DiskFile for SimFile {
     }
 
     fn len(&self) -> Result<u64, StorageError> {
-        let world = self.shared.world.lock();
-        world.powered(&self.path)?;
-        Ok(world.inodes[&self.inode].current.len() as u64)
+        let state = self.shared.state.lock();
+        state.powered(&self.path)?;
+        Ok(state.inodes[&self.inode].current.len() as u64)
     }
 
     fn set_len(&self, length: u64) -> Result<(), StorageError> {

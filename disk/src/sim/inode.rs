@@ -1,14 +1,15 @@
-//! A file of a simulated disk: what reads see, what is durable, and what is between the two.
+//! A simulated file: its current content, its durable content, and the unsynced changes between them.
 //!
-//! The bytes of a file in blocks that images of a disk share until one of them changes a block: a disk after a power cut
-//! costs what it differs by, and thousands are made of one.
+//! Disk images share their blocks copy-on-write, because a test derives thousands of crash images from one disk.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A change that no sync has made durable, and the operation that it is of.
+use crate::sim::pieces;
+
+/// An unsynced change, and the operation that caused it.
 #[derive(Clone)]
 pub(super) struct Unsynced {
     pub operation: u64,
@@ -17,9 +18,9 @@ pub(super) struct Unsynced {
 
 #[derive(Clone)]
 pub(super) enum Change {
-    /// The whole content of a unit after a write: it stands in the block as it was then.
+    /// The content of a unit after a write, as a snapshot of the block that contains it.
     Unit { number: usize, block: SharedBlock },
-    /// The length after a change of it.
+    /// A new length.
     Length(usize),
 }
 
@@ -29,31 +30,25 @@ impl Unsynced {
     }
 }
 
-/// A file, whatever its names are. `current` is what reads see.
-#[derive(Clone)]
+/// A file, independent of its name. Reads see `current`.
+#[derive(Clone, Default)]
 pub(super) struct Inode {
-    /// What is written whole or not at all, in bytes.
+    /// The size of an atomic write.
     pub unit_bytes: usize,
     pub current: Content,
     pub durable: Content,
-    /// Older than what is in `unsynced`: units that a failed sync has given up. No later sync writes them.
-    pub given_up: Vec<Unsynced>,
+    /// Units abandoned by a failed sync, which no later sync writes. They are older than `unsynced`.
+    pub abandoned: Vec<Unsynced>,
     pub unsynced: Vec<Unsynced>,
 }
 
 impl Inode {
     pub fn new(unit_bytes: usize) -> Self {
         assert!(BLOCK_BYTES.is_multiple_of(unit_bytes), "units of {unit_bytes} bytes");
-        Self {
-            unit_bytes,
-            current: Content::default(),
-            durable: Content::default(),
-            given_up: Vec::new(),
-            unsynced: Vec::new(),
-        }
+        Self { unit_bytes, ..Self::default() }
     }
 
-    /// Notes the units that hold `from..to`, as they are now.
+    /// Records the units that cover `from..to` as unsynced.
     fn note_units(&mut self, operation: u64, from: usize, to: usize) {
         for number in from / self.unit_bytes..to.div_ceil(self.unit_bytes) {
             let block = self.current.block(number * self.unit_bytes / BLOCK_BYTES);
@@ -65,7 +60,7 @@ impl Inode {
         let before = self.current.len();
         self.current.set_len(length);
         self.unsynced.push(Unsynced { operation, change: Change::Length(length) });
-        // What was cut reads as zeros if the file grows again.
+        // Truncated bytes read as zeros if the file grows again.
         self.note_units(operation, length.min(before), length.max(before));
     }
 
@@ -88,28 +83,28 @@ impl Inode {
 
     pub fn sync(&mut self) {
         let unsynced = std::mem::take(&mut self.unsynced);
-        if self.given_up.is_empty() {
+        if self.abandoned.is_empty() {
             self.durable = self.current.clone();
             return;
         }
         apply(&mut self.durable, self.unit_bytes, unsynced.iter(), self.current.len());
         let written: HashSet<usize> = unsynced.iter().filter_map(Unsynced::unit).collect();
-        self.given_up.retain(|change| change.unit().is_some_and(|unit| !written.contains(&unit)));
+        self.abandoned.retain(|change| change.unit().is_some_and(|unit| !written.contains(&unit)));
     }
 
-    /// A sync that fails: the units count as clean from now on. A change of length waits for the next one.
+    /// A failed sync marks the units clean without writing them. Length changes stay pending.
     pub fn fail_sync(&mut self) {
         let (lengths, units) = std::mem::take(&mut self.unsynced).into_iter().partition(|it| it.unit().is_none());
         self.unsynced = lengths;
-        self.given_up.extend::<Vec<Unsynced>>(units);
+        self.abandoned.extend::<Vec<Unsynced>>(units);
     }
 
-    /// The file after a power cut that kept what `keeps` says.
+    /// The file after a power cut. `keeps` decides for each unsynced change whether it survives.
     pub fn after(&self, keeps: &mut dyn FnMut(u64) -> bool) -> Self {
         let mut image = self.durable.clone();
         let mut length = image.len();
         let mut kept = Vec::new();
-        for unsynced in self.given_up.iter().chain(&self.unsynced) {
+        for unsynced in self.abandoned.iter().chain(&self.unsynced) {
             if !keeps(unsynced.operation) {
                 continue;
             }
@@ -122,13 +117,13 @@ impl Inode {
         Self { current: image.clone(), durable: image, ..Self::new(self.unit_bytes) }
     }
 
-    /// Flips a bit wherever the byte stands: in what reads see, on the disk, and on its way there.
+    /// Flips a bit in the current, durable and unsynced copies of a byte.
     pub fn flip_bit(&mut self, at: usize, bit: u8) {
         self.current.flip(at, bit);
         if at < self.durable.len() {
             self.durable.flip(at, bit);
         }
-        for unsynced in self.given_up.iter_mut().chain(&mut self.unsynced) {
+        for unsynced in self.abandoned.iter_mut().chain(&mut self.unsynced) {
             if let Change::Unit { number, block } = &mut unsynced.change
                 && *number == at / self.unit_bytes
             {
@@ -138,9 +133,9 @@ impl Inode {
     }
 }
 
-/// Brings an image to the given changes and length.
+/// Applies `changes` to an image and sets its length.
 fn apply<'a>(image: &mut Content, unit_bytes: usize, changes: impl Iterator<Item = &'a Unsynced>, length: usize) {
-    // Room for whole units, whatever the lengths on the way were.
+    // Temporarily extends the image to whole units.
     let longest = image.len().max(length).next_multiple_of(unit_bytes);
     image.set_len(longest);
     for Unsynced { change, .. } in changes {
@@ -149,26 +144,19 @@ fn apply<'a>(image: &mut Content, unit_bytes: usize, changes: impl Iterator<Item
         {
             let at = number * unit_bytes;
             let from = at % BLOCK_BYTES;
-            image.write(at, unit_bytes, part(block, from, from + unit_bytes));
+            image.write(at, unit_bytes, block.as_ref().map(|block| &block.bytes[from..from + unit_bytes]));
         }
     }
     image.set_len(length);
 }
 
-pub(super) const BLOCK_BYTES: usize = 4096;
+const BLOCK_BYTES: usize = crate::BLOCK_BYTES as usize;
 
-/// A block, and its hash once somebody asked for it.
-#[derive(Default)]
+/// A block and its cached hash.
+#[derive(Clone)]
 pub(super) struct Block {
     bytes: Box<[u8]>,
     hash: OnceLock<u64>,
-}
-
-impl Clone for Block {
-    /// Whoever clones is going to change the copy.
-    fn clone(&self) -> Self {
-        Self { bytes: self.bytes.clone(), hash: OnceLock::new() }
-    }
 }
 
 impl Block {
@@ -176,21 +164,16 @@ impl Block {
         Self { bytes: vec![0; BLOCK_BYTES].into(), hash: OnceLock::new() }
     }
 
-    /// 0 for zeros, so that a block of zeros is as one that is not there.
+    /// A block of zeros hashes to 0, like a missing block.
     fn hash(&self) -> u64 {
         *self.hash.get_or_init(|| if self.bytes.iter().all(|byte| *byte == 0) { 0 } else { xxh3_64(&self.bytes) | 1 })
     }
 }
 
-/// A block as it was at some moment; `None` is zeros.
+/// An immutable block. `None` means zeros.
 pub(super) type SharedBlock = Option<Arc<Block>>;
 
-/// Bytes `from..to` of a block that may not be there; `None` for zeros.
-pub(super) fn part(block: &SharedBlock, from: usize, to: usize) -> Option<&[u8]> {
-    block.as_ref().map(|block| &block.bytes[from..to])
-}
-
-/// A block to be changed.
+/// Unshares a block for writing and resets its hash.
 pub(super) fn bytes_mut(block: &mut SharedBlock) -> &mut [u8] {
     let block = Arc::make_mut(block.get_or_insert_with(|| Arc::new(Block::zeroed())));
     block.hash = OnceLock::new();
@@ -204,33 +187,21 @@ pub(super) struct Content {
     length: usize,
 }
 
-/// The pieces of blocks that a range covers: block, from and to within it.
-fn pieces(from: usize, to: usize) -> impl Iterator<Item = (usize, usize, usize)> {
-    let blocks = if from < to { from / BLOCK_BYTES..to.div_ceil(BLOCK_BYTES) } else { 0..0 };
-    blocks.map(move |block| {
-        let start = block * BLOCK_BYTES;
-        (block, from.max(start) - start, to.min(start + BLOCK_BYTES) - start)
-    })
-}
-
 impl Content {
     pub fn len(&self) -> usize {
         self.length
     }
 
-    /// The block of a number, as it is.
     pub fn block(&self, number: usize) -> SharedBlock {
         self.blocks.get(number).cloned().flatten()
     }
 
     /// Fills `buffer`, which must not reach beyond the end.
     pub fn read(&self, at: usize, buffer: &mut [u8]) {
-        for (block, from, to) in pieces(at, at + buffer.len()) {
-            let place = block * BLOCK_BYTES + from - at;
-            let target = &mut buffer[place..place + to - from];
-            match part(&self.blocks[block], from, to) {
-                Some(bytes) => target.copy_from_slice(bytes),
-                None => target.fill(0),
+        for (block, within, target) in pieces(at as u64, buffer.len() as u64) {
+            match &self.blocks[block as usize] {
+                Some(block) => buffer[target].copy_from_slice(&block.bytes[within]),
+                None => buffer[target].fill(0),
             }
         }
     }
@@ -238,14 +209,12 @@ impl Content {
     /// Writes within the length; `None` writes zeros.
     pub fn write(&mut self, at: usize, length: usize, bytes: Option<&[u8]>) {
         assert!(at + length <= self.length, "a write within the file");
-        for (block, from, to) in pieces(at, at + length) {
-            let place = block * BLOCK_BYTES + from - at;
+        for (block, within, source) in pieces(at as u64, length as u64) {
+            let block = &mut self.blocks[block as usize];
             match bytes {
-                Some(bytes) => {
-                    bytes_mut(&mut self.blocks[block])[from..to].copy_from_slice(&bytes[place..place + to - from]);
-                }
-                None if to - from == BLOCK_BYTES => self.blocks[block] = None,
-                None if self.blocks[block].is_some() => bytes_mut(&mut self.blocks[block])[from..to].fill(0),
+                Some(bytes) => bytes_mut(block)[within].copy_from_slice(&bytes[source]),
+                None if within.len() == BLOCK_BYTES => *block = None,
+                None if block.is_some() => bytes_mut(block)[within].fill(0),
                 None => {}
             }
         }
@@ -265,7 +234,7 @@ impl Content {
         bytes_mut(&mut self.blocks[at / BLOCK_BYTES])[at % BLOCK_BYTES] ^= 1 << bit;
     }
 
-    /// What tells contents apart: the length and the hash of each block.
+    /// A fingerprint: the length, then the hash of each block.
     pub fn hashes(&self) -> impl Iterator<Item = u64> + '_ {
         let blocks = self.blocks.iter().map(|block| block.as_ref().map_or(0, |block| block.hash()));
         std::iter::once(self.length as u64).chain(blocks)
@@ -280,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn is_a_list_of_bytes_and_clones_stay_as_they_are(
+        fn content_matches_a_byte_vector_and_clones_are_independent(
             steps in prop::collection::vec((0..3_u8, 0..20_000_usize, 0..9_000_usize, any::<u8>()), 1..30),
         ) {
             let (mut content, mut model) = (Content::default(), Vec::new());

@@ -1,15 +1,10 @@
-//! A door that forgets what was not synced when the process is killed.
+//! Real files that lose all unsynced changes when the process is killed.
 //!
-//! The kernel keeps what a killed process wrote, so `kill -9` alone proves nothing about syncs. Behind this door
-//! writes, lengths and punches stay in this process' memory and reach the real file only in `sync_data`, which then
-//! really syncs. Names pass straight through. There are no maps, so that every read sees what was written.
+//! The kernel keeps the writes of a killed process, so `kill -9` alone cannot reveal a missing sync. This disk holds
+//! writes, length changes and punches in memory until `sync_data`. Directory operations pass straight through. It
+//! offers no maps, because a map would not show the held changes.
 //!
-//! It also plays a full, slow, hanging or failing disk.
-//!
-//! What was written to a file since its last sync, kept in memory over the real file.
-//!
-//! Invariant: a read of the overlay gives what a plain file would; the real file is what the last sync left. Blocks that
-//! a failed sync has given up are read as they were written, and go to the real file only if they are changed again.
+//! It can also simulate a full, slow, hanging or failing disk.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{Error, ErrorKind, IoSlice};
@@ -21,94 +16,95 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::error::StorageError;
 use crate::real::{RealDisk, RealFile};
+use crate::sim::pieces;
 use crate::{BLOCK_BYTES, Disk, DiskFile, DiskInFront, FileClass, FileMap, OpenMode};
 
 #[derive(Default)]
-struct Trouble {
+struct Injected {
     /// Bytes by which files may still grow.
     space_left: Option<u64>,
     sync_delay: Duration,
     syncs_hang: bool,
     syncs_fail: bool,
     data_syncs_fail: bool,
-    /// Reads of files below it do not return.
+    /// Reads of files under this directory block.
     reads_hang: Option<PathBuf>,
     reads_hanging: usize,
-    /// Reads of files below it take so long.
+    /// Reads of files under this directory are delayed.
     read_delay: Option<(PathBuf, Duration)>,
 }
 
-/// Changes of files, by device and inode.
+/// Unsynced changes, by device and inode.
 type Overlays = HashMap<(u64, u64), Arc<Mutex<Overlay>>>;
 
 #[derive(Default)]
-struct Shared {
-    trouble: Mutex<Trouble>,
-    trouble_changed: Condvar,
-    /// Those of files with changes, and of open files.
+struct LosingState {
+    injected: Mutex<Injected>,
+    injected_changed: Condvar,
+    /// One for each file that is open or has unsynced changes.
     overlays: Mutex<Overlays>,
 }
 
-/// The door. Clones are the same door; two doors to one directory would not see each other's changes.
+/// A disk that loses unsynced changes. Clones share their state; separate instances do not see each other's changes.
 #[derive(Clone, Default)]
 pub struct LosingDisk {
     real: RealDisk,
-    shared: Arc<Shared>,
+    shared: Arc<LosingState>,
 }
 
 impl LosingDisk {
-    /// A door to the real disk.
+    /// Creates a disk without injected faults.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// From now on files may grow by this many bytes together (removing and shortening files gives bytes back);
-    /// growing beyond fails with `StorageFull`. `None`: no limit.
+    /// Limits the total future growth of files; exceeding it fails with `StorageFull`. Removing or truncating files
+    /// frees space again. `None` removes the limit.
     pub fn set_space_limit(&self, bytes: Option<u64>) {
-        self.shared.trouble.lock().space_left = bytes;
+        self.shared.injected.lock().space_left = bytes;
     }
 
     /// Every `sync_data` takes this much longer.
     pub fn set_sync_delay(&self, delay: Duration) {
-        self.shared.trouble.lock().sync_delay = delay;
+        self.shared.injected.lock().sync_delay = delay;
     }
 
     /// While set, `sync_data` does not return.
     pub fn hang_syncs(&self, hang: bool) {
-        self.shared.trouble.lock().syncs_hang = hang;
-        self.shared.trouble_changed.notify_all();
+        self.shared.injected.lock().syncs_hang = hang;
+        self.shared.injected_changed.notify_all();
     }
 
-    /// While set, `sync_data` fails. As on Linux, what it should have synced can still be read, and no later sync brings
-    /// it to the real file unless it is written anew.
+    /// While set, `sync_data` fails. As on Linux, the unsynced data stays readable, but later syncs skip it unless it
+    /// is rewritten.
     pub fn fail_syncs(&self, fail: bool) {
-        self.shared.trouble.lock().syncs_fail = fail;
+        self.shared.injected.lock().syncs_fail = fail;
     }
 
-    /// As [`Self::fail_syncs`], of data files only.
+    /// Like [`Self::fail_syncs`], for data files only.
     pub fn fail_data_syncs(&self, fail: bool) {
-        self.shared.trouble.lock().data_syncs_fail = fail;
+        self.shared.injected.lock().data_syncs_fail = fail;
     }
 
     /// While set, reads of files below this directory do not return.
     pub fn hang_reads(&self, below: Option<&Path>) {
-        self.shared.trouble.lock().reads_hang = below.map(Path::to_path_buf);
-        self.shared.trouble_changed.notify_all();
+        self.shared.injected.lock().reads_hang = below.map(Path::to_path_buf);
+        self.shared.injected_changed.notify_all();
     }
 
-    /// From now on a read of a file below this directory takes this long.
+    /// Delays every read of a file under this directory.
     pub fn delay_reads(&self, below: &Path, delay: Duration) {
-        self.shared.trouble.lock().read_delay = Some((below.to_path_buf(), delay));
+        self.shared.injected.lock().read_delay = Some((below.to_path_buf(), delay));
     }
 
     /// How many reads hang now.
     #[must_use]
     pub fn reads_hanging(&self) -> usize {
-        self.shared.trouble.lock().reads_hanging
+        self.shared.injected.lock().reads_hanging
     }
 
-    /// Forgets the changes of a file that is going away: its inode may come back as another file.
+    /// Drops the changes of a file that is being removed, because its inode may be reused.
     fn forget(&self, path: &Path) -> Result<(), StorageError> {
         if !self.real.exists(path)? {
             return Ok(());
@@ -131,20 +127,20 @@ impl LosingDisk {
     }
 }
 
-impl Shared {
+impl LosingState {
     fn give_back(&self, bytes: u64) {
-        if let Some(left) = &mut self.trouble.lock().space_left {
+        if let Some(left) = &mut self.injected.lock().space_left {
             *left = left.saturating_add(bytes);
         }
     }
 
-    /// Takes space for growing from one length to another, or gives it back.
+    /// Accounts for a change of length against the space limit.
     fn resize(&self, path: &Path, from: u64, to: u64) -> Result<(), StorageError> {
         if to <= from {
             self.give_back(from - to);
             return Ok(());
         }
-        if let Some(left) = &mut self.trouble.lock().space_left {
+        if let Some(left) = &mut self.injected.lock().space_left {
             let Some(rest) = left.checked_sub(to - from) else {
                 return Err(StorageError::io(path, from, "write", &ErrorKind::StorageFull.into()));
             };
@@ -153,32 +149,33 @@ impl Shared {
         Ok(())
     }
 
-    /// What a read goes through before it is done.
+    /// Injects read delays and hangs.
     fn before_read(&self, path: &Path) {
-        let delay = self.trouble.lock().read_delay.as_ref().filter(|(below, _)| path.starts_with(below)).map(|it| it.1);
+        let delay =
+            self.injected.lock().read_delay.as_ref().filter(|(below, _)| path.starts_with(below)).map(|it| it.1);
         if let Some(delay) = delay {
             std::thread::sleep(delay);
         }
-        let mut trouble = self.trouble.lock();
-        while trouble.reads_hang.as_ref().is_some_and(|below| path.starts_with(below)) {
-            trouble.reads_hanging += 1;
-            self.trouble_changed.wait(&mut trouble);
-            trouble.reads_hanging -= 1;
+        let mut injected = self.injected.lock();
+        while injected.reads_hang.as_ref().is_some_and(|below| path.starts_with(below)) {
+            injected.reads_hanging += 1;
+            self.injected_changed.wait(&mut injected);
+            injected.reads_hanging -= 1;
         }
     }
 
-    /// What a sync goes through before it is done.
+    /// Injects sync delays, hangs and failures.
     fn before_sync(&self, path: &Path) -> Result<(), StorageError> {
-        let delay = self.trouble.lock().sync_delay;
+        let delay = self.injected.lock().sync_delay;
         if !delay.is_zero() {
             std::thread::sleep(delay);
         }
-        let mut trouble = self.trouble.lock();
-        while trouble.syncs_hang {
-            self.trouble_changed.wait(&mut trouble);
+        let mut injected = self.injected.lock();
+        while injected.syncs_hang {
+            self.injected_changed.wait(&mut injected);
         }
-        if trouble.syncs_fail || (trouble.data_syncs_fail && FileClass::of(path) == FileClass::Data) {
-            return Err(StorageError::io(path, 0, "sync", &Error::other("the disk was told to fail")));
+        if injected.syncs_fail || (injected.data_syncs_fail && FileClass::of(path) == FileClass::Data) {
+            return Err(StorageError::io(path, 0, "sync", &Error::other("injected sync failure")));
         }
         Ok(())
     }
@@ -194,7 +191,7 @@ impl DiskInFront for LosingDisk {
         let identity = real.identity()?;
         let length = real.len()?;
         let mut overlays = self.shared.overlays.lock();
-        // Overlays that nobody has open and that hold nothing need not be kept.
+        // Drops the clean overlays of closed files.
         overlays.retain(|_, overlay| Arc::strong_count(overlay) > 1 || !overlay.lock().is_clean());
         let overlay = overlays.entry(identity).or_insert_with(|| Arc::new(Mutex::new(Overlay::new(length)))).clone();
         Ok(Arc::new(LosingFile { real, overlay, writable: mode != OpenMode::Read, shared: self.shared.clone() }))
@@ -217,7 +214,7 @@ impl DiskInFront for LosingDisk {
 
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
         let real = self.real.free_bytes(path)?;
-        Ok(self.shared.trouble.lock().space_left.map_or(real, |left| left.min(real)))
+        Ok(self.shared.injected.lock().space_left.map_or(real, |left| left.min(real)))
     }
 }
 
@@ -225,7 +222,7 @@ struct LosingFile {
     real: RealFile,
     overlay: Arc<Mutex<Overlay>>,
     writable: bool,
-    shared: Arc<Shared>,
+    shared: Arc<LosingState>,
 }
 
 impl LosingFile {
@@ -295,53 +292,43 @@ impl DiskFile for LosingFile {
     }
 }
 
-type Content = Box<[u8; BLOCK_BYTES as usize]>;
+type BlockBytes = Box<[u8; BLOCK_BYTES as usize]>;
 
-/// The changes of one file.
+/// The unsynced changes of one file, layered over the real file.
+///
+/// Reads see all changes, while the real file stays as the last sync left it.
 pub(super) struct Overlay {
-    /// Whole blocks; `None` reads as zeros and gives its space back.
-    blocks: BTreeMap<u64, Option<Content>>,
-    /// The same of blocks that no sync will write any more; one that is changed goes back to `blocks`.
-    given_up: BTreeMap<u64, Option<Content>>,
+    /// Changed blocks. `None` is a hole.
+    blocks: BTreeMap<u64, Option<BlockBytes>>,
+    /// Blocks abandoned by a failed sync. They stay readable, and return to `blocks` if they change again.
+    abandoned: BTreeMap<u64, Option<BlockBytes>>,
     /// The length with all changes.
     length: u64,
     /// The real file's length.
     real_length: u64,
-    /// The lowest length since the last sync: real bytes from here on were cut and read as zeros.
+    /// The lowest length since the last sync. Real bytes beyond it were truncated and read as zeros.
     real_valid: u64,
-}
-
-/// The pieces of blocks that a range covers: block number, from and to within it.
-fn pieces(offset: u64, length: u64) -> impl Iterator<Item = (u64, usize, usize)> {
-    let end = offset + length;
-    let blocks = if length == 0 { 0..0 } else { offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) };
-    blocks.map(move |block| {
-        let start = block * BLOCK_BYTES;
-        let from = offset.max(start) - start;
-        let to = end.min(start + BLOCK_BYTES) - start;
-        (block, from as usize, to as usize)
-    })
 }
 
 impl Overlay {
     pub fn new(real_length: u64) -> Self {
-        let (blocks, given_up) = (BTreeMap::new(), BTreeMap::new());
-        Self { blocks, given_up, length: real_length, real_length, real_valid: real_length }
+        let (blocks, abandoned) = (BTreeMap::new(), BTreeMap::new());
+        Self { blocks, abandoned, length: real_length, real_length, real_valid: real_length }
     }
 
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// Whether this holds nothing that the real file does not.
+    /// Whether the real file is up to date.
     pub fn is_clean(&self) -> bool {
         self.blocks.is_empty()
-            && self.given_up.is_empty()
+            && self.abandoned.is_empty()
             && self.length == self.real_length
             && self.real_valid == self.real_length
     }
 
-    /// Reads from the real file, as far as it was not cut meanwhile; zeros behind.
+    /// Reads from the real file. Truncated bytes read as zeros.
     fn read_real(&self, real: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let there = self.real_valid.saturating_sub(offset).min(buffer.len() as u64) as usize;
         let got = real.read_at(&mut buffer[..there], offset)?;
@@ -353,20 +340,19 @@ impl Overlay {
         let got = self.length.saturating_sub(offset).min(buffer.len() as u64);
         let buffer = &mut buffer[..got as usize];
         self.read_real(real, buffer, offset)?;
-        for (block, from, to) in pieces(offset, got) {
-            let Some(content) = self.blocks.get(&block).or_else(|| self.given_up.get(&block)) else { continue };
-            let at = (block * BLOCK_BYTES + from as u64 - offset) as usize;
-            match content {
-                Some(content) => buffer[at..at + to - from].copy_from_slice(&content[from..to]),
-                None => buffer[at..at + to - from].fill(0),
+        for (block, within, at) in pieces(offset, got) {
+            match self.blocks.get(&block).or_else(|| self.abandoned.get(&block)) {
+                Some(Some(content)) => buffer[at].copy_from_slice(&content[within]),
+                Some(None) => buffer[at].fill(0),
+                None => {}
             }
         }
         Ok(buffer.len())
     }
 
-    /// The block to change, filled with what it reads as.
-    fn block(&mut self, real: &dyn DiskFile, block: u64) -> Result<&mut Content, StorageError> {
-        if let Some(content) = self.given_up.remove(&block) {
+    /// A writable copy of a block's current content.
+    fn block(&mut self, real: &dyn DiskFile, block: u64) -> Result<&mut BlockBytes, StorageError> {
+        if let Some(content) = self.abandoned.remove(&block) {
             self.blocks.entry(block).or_insert(content);
         }
         if !self.blocks.contains_key(&block) {
@@ -379,9 +365,8 @@ impl Overlay {
     }
 
     pub fn write(&mut self, real: &dyn DiskFile, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        for (block, from, to) in pieces(offset, bytes.len() as u64) {
-            let at = (block * BLOCK_BYTES + from as u64 - offset) as usize;
-            self.block(real, block)?[from..to].copy_from_slice(&bytes[at..at + to - from]);
+        for (block, within, at) in pieces(offset, bytes.len() as u64) {
+            self.block(real, block)?[within].copy_from_slice(&bytes[at]);
         }
         self.length = self.length.max(offset + bytes.len() as u64);
         Ok(())
@@ -390,13 +375,12 @@ impl Overlay {
     /// Zeros a range, without changing the length.
     pub fn zero(&mut self, real: &dyn DiskFile, offset: u64, length: u64) -> Result<(), StorageError> {
         let length = self.length.saturating_sub(offset).min(length);
-        for (block, from, to) in pieces(offset, length) {
-            let whole = from == 0 && (to as u64 == BLOCK_BYTES || block * BLOCK_BYTES + to as u64 == self.length);
-            if whole {
-                self.given_up.remove(&block);
+        for (block, within, at) in pieces(offset, length) {
+            if within.start == 0 && (within.end as u64 == BLOCK_BYTES || offset + at.end as u64 == self.length) {
+                self.abandoned.remove(&block);
                 self.blocks.insert(block, None);
             } else {
-                self.block(real, block)?[from..to].fill(0);
+                self.block(real, block)?[within].fill(0);
             }
         }
         Ok(())
@@ -406,19 +390,19 @@ impl Overlay {
         if length < self.length {
             self.zero(real, length, self.length - length)?;
             drop(self.blocks.split_off(&length.div_ceil(BLOCK_BYTES)));
-            drop(self.given_up.split_off(&length.div_ceil(BLOCK_BYTES)));
+            drop(self.abandoned.split_off(&length.div_ceil(BLOCK_BYTES)));
         }
         self.length = length;
         self.real_valid = self.real_valid.min(length);
         Ok(())
     }
 
-    /// A sync has failed: what it should have written is not to be written any more.
+    /// Abandons the changed blocks after a failed sync.
     pub fn give_up(&mut self) {
-        self.given_up.append(&mut self.blocks);
+        self.abandoned.append(&mut self.blocks);
     }
 
-    /// Brings all changes to the real file. The caller syncs it.
+    /// Writes all changes to the real file. The caller syncs it.
     pub fn flush(&mut self, real: &dyn DiskFile) -> Result<(), StorageError> {
         if self.real_valid < self.real_length {
             real.set_len(self.real_valid)?;

@@ -1,37 +1,35 @@
-//! A disk in memory that behaves as badly as the door's contract allows, and worse where a test plans it, from a seed.
+//! Disks for tests and measurements.
+//!
+//! - [`SimDisk`] lives in memory. Driven by a seed, it behaves as badly as the [contract](crate) allows, and worse on
+//!   request.
+//! - [`LosingDisk`] uses real files, but loses unsynced changes when the process is killed.
+//! - [`CountingDisk`] counts the writes and syncs of another disk.
 //!
 //! # Power cuts
 //!
-//! Every file has a durable image and a list of writes that no `sync_data` has made durable yet, unit by unit. A unit
-//! is what the disk writes whole or not at all: 512 bytes, or 4 KiB as on disks that are made so ([`SimDisk::with_unit`];
-//! a unit of which a write covers a part goes to the disk with what stands beside it). After a power cut each of these
-//! may have reached the disk or not, independently; of several writes to one unit the last that reached it counts. So a
-//! write of many units may be torn between any two of them, and writes may be lost or reordered. Changes of a file's
-//! length are such entries too. Names (made, renamed, removed, directories too) become durable with `sync_dir` of their
-//! directory; until then each change may be lost, independently, but a rename is there as a whole or not at all.
+//! Each simulated file has a durable image and a list of unsynced *units*. A unit is written atomically, and has 512
+//! bytes or 4 KiB ([`SimDisk::with_unit`]). A power cut keeps or loses each unit and each length change independently;
+//! the last surviving write to a unit wins. So writes can be torn, lost or reordered. Directory changes are kept or
+//! lost in the same way until `sync_dir`. A rename is atomic.
 //!
-//! [`SimDisk::crash`] draws one of these disks; [`SimDisk::pending`] and [`SimDisk::crash_keeping`] let a test go through
-//! them: prefixes of the operations, torn ones, reorderings. [`SimDisk::image_hash`] tells whether it has seen one. Images
-//! share the blocks in which they do not differ.
+//! [`SimDisk::crash`] picks one outcome. [`SimDisk::pending`] and [`SimDisk::crash_keeping`] let a test enumerate
+//! outcomes, and [`SimDisk::image_hash`] detects duplicates. [`SimDisk::crash_after`] cuts the power after a given
+//! number of modifying operations, so a test can visit every boundary.
 //!
-//! A process that dies is less than a power cut ([`SimDisk::kill`]): the next one finds everything as it was written,
-//! synced or not. And a sync that fails is as on Linux: what it should have written is clean from then on. It can be
-//! read, no later sync writes it again (unless somebody writes those units anew), and a power cut may lose it.
+//! After [`SimDisk::kill`], the next process sees all writes, synced or not. A failed sync behaves as on Linux: the
+//! data stays readable, later syncs skip it unless it is rewritten, and a power cut may lose it.
 //!
-//! Operations that change something (writes, syncs, lengths, punches, names) are counted; [`SimDisk::crash_after`]
-//! lets the power go after a given number of them, so that a test can visit every boundary.
+//! # Fault injection
 //!
-//! # Troubles
-//!
-//! | trouble | how |
+//! | fault | how |
 //! | --- | --- |
-//! | `EIO` of a read, write, sync, or sync of a directory | [`Fault`], [`SimDisk::plan`]: by file, by count of calls, by odds |
-//! | `ENOSPC` | [`Fault::NoSpace`] for a call, [`SimDisk::set_space_limit`] for the whole disk |
+//! | `EIO` | [`Fault`] and [`SimDisk::plan`]: by file, call count or probability |
+//! | `ENOSPC` | [`Fault::NoSpace`] for one call, [`SimDisk::set_space_limit`] for the whole disk |
 //! | `EMFILE` | [`Fault::TooManyOpen`] |
-//! | short reads and writes | [`SimDisk::set_short_io`]: the loops behind the door (`env/whole.rs`) go round |
+//! | short reads and writes | [`SimDisk::set_short_io`] |
 //! | bit rot | [`SimDisk::flip_bit`] |
-//! | stale blocks, misdirected writes | [`Fault::LostWrite`], [`Fault::MisdirectedWrite`]: acknowledged all the same |
-//! | a call that hangs | [`SimDisk::stall`], until it is let go |
+//! | lost and misdirected writes | [`Fault::LostWrite`], [`Fault::MisdirectedWrite`] |
+//! | a hanging call | [`SimDisk::stall`] |
 
 mod counting;
 mod faults;
@@ -43,6 +41,7 @@ mod state;
 #[cfg(test)]
 mod sim_test;
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -50,291 +49,294 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::StorageError;
 use crate::sim::file::SimFile;
-use crate::sim::state::{Node, World};
-use crate::{Disk, DiskFile, OpenMode};
+use crate::sim::state::SimState;
+use crate::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
 pub use counting::{Count, CountingDisk, DiskCounts, FileClass};
 pub use faults::{Call, Fault, Trouble};
 pub use losing::LosingDisk;
 
-/// What a power cut leaves of what was not synced.
+/// Which unsynced changes survive a power cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CrashChoice {
-    /// Nothing.
+    /// None of them.
     LoseAll,
-    /// Everything.
+    /// All of them.
     KeepAll,
-    /// Each unit of a write, length and name or not, at random from this seed (and the disk's own).
+    /// A random subset, determined by this seed and the disk's seed.
     Seeded(u64),
 }
 
-/// A sector: what any disk writes whole or not at all, in bytes.
+/// The size of a sector, which every disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
-/// What a disk of larger sectors writes whole, in bytes.
+/// The sector size of a 4K disk.
 pub const LARGE_SECTOR_BYTES: usize = 4096;
 
-/// An operation of which something is not durable.
+/// An operation that is not fully durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingOperation {
-    /// Its number: later ones are higher.
+    /// Its sequence number.
     pub operation: u64,
-    /// How many parts it has that a power cut may keep or lose: units of a write, a length, a name.
+    /// The number of parts that a power cut keeps or loses independently: units, a length or a name.
     pub parts: usize,
 }
 
-struct Shared {
-    world: Mutex<World>,
-    /// Whoever stalls waits here, and whoever waits for somebody to stall.
+struct SimShared {
+    state: Mutex<SimState>,
+    /// Signalled when a call starts to stall and when a stall ends.
     stalls: Condvar,
 }
 
-impl Shared {
-    /// The world, once nothing stalls this call.
-    fn enter(&self, call: Call, path: &Path) -> MutexGuard<'_, World> {
-        let mut world = self.world.lock();
-        while world.troubles.blocks(call, path) {
-            world.troubles.stalled += 1;
+impl SimShared {
+    /// Waits while the call is stalled, then returns the locked state.
+    fn enter(&self, call: Call, path: &Path) -> MutexGuard<'_, SimState> {
+        let mut state = self.state.lock();
+        while state.faults.blocks(call, path) {
+            state.faults.stalled += 1;
             self.stalls.notify_all();
-            self.stalls.wait(&mut world);
-            world.troubles.stalled -= 1;
+            self.stalls.wait(&mut state);
+            state.faults.stalled -= 1;
         }
-        world
+        state
     }
 }
 
-/// The disk. Clones are the same disk.
+/// A simulated disk in memory. Clones share the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
-    shared: Arc<Shared>,
+    shared: Arc<SimShared>,
 }
 
-/// Calls that block until this is dropped.
+/// Blocks matching calls until it is dropped.
 pub struct Stall {
-    shared: Arc<Shared>,
+    shared: Arc<SimShared>,
     number: u64,
 }
 
 impl Stall {
-    /// Returns when a call blocks.
+    /// Waits until a call is blocked.
     pub fn wait_for_somebody(&self) {
-        let mut world = self.shared.world.lock();
-        while world.troubles.stalled == 0 {
-            self.shared.stalls.wait(&mut world);
+        let mut state = self.shared.state.lock();
+        while state.faults.stalled == 0 {
+            self.shared.stalls.wait(&mut state);
         }
     }
 }
 
 impl Drop for Stall {
     fn drop(&mut self) {
-        self.shared.world.lock().troubles.stalls.retain(|(number, ..)| *number != self.number);
+        self.shared.state.lock().faults.stalls.retain(|(number, ..)| *number != self.number);
         self.shared.stalls.notify_all();
     }
 }
 
 impl SimDisk {
-    /// An empty disk of sectors of 512 bytes: only `/` is there.
+    /// An empty disk with 512-byte sectors. Only `/` exists.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::with_unit(seed, SECTOR_BYTES)
     }
 
-    /// An empty disk that writes so many bytes whole or not at all: [`SECTOR_BYTES`] or [`LARGE_SECTOR_BYTES`].
+    /// An empty disk with the given sector size.
     ///
     /// # Panics
-    /// When it is another number.
+    /// Unless `unit_bytes` is [`SECTOR_BYTES`] or [`LARGE_SECTOR_BYTES`].
     #[must_use]
     pub fn with_unit(seed: u64, unit_bytes: usize) -> Self {
         assert!([SECTOR_BYTES, LARGE_SECTOR_BYTES].contains(&unit_bytes), "sectors of {unit_bytes} bytes");
-        Self::of(World::new(seed, unit_bytes))
+        Self::of(SimState::new(seed, unit_bytes))
     }
 
-    fn of(world: World) -> Self {
-        Self { shared: Arc::new(Shared { world: Mutex::new(world), stalls: Condvar::new() }) }
+    fn of(state: SimState) -> Self {
+        Self { shared: Arc::new(SimShared { state: Mutex::new(state), stalls: Condvar::new() }) }
     }
 
-    /// The disk as after a power cut now. This one stays as it is (a test would not use it any more); open files of it
-    /// do not reach the new one. Planned troubles and limits do not carry over.
+    /// A copy of the disk as a power cut would leave it now. Open files, planned faults and limits stay with the
+    /// original.
     #[must_use]
     pub fn crash(&self, choice: CrashChoice) -> Self {
-        Self::of(self.shared.world.lock().crash(choice))
+        Self::of(self.shared.state.lock().crash(choice))
     }
 
-    /// The operations of which something is not durable, in their order.
+    /// The operations that are not fully durable, in order.
     #[must_use]
     pub fn pending(&self) -> Vec<PendingOperation> {
-        let pending = self.shared.world.lock().pending();
+        let pending = self.shared.state.lock().pending();
         pending.into_iter().map(|(operation, parts)| PendingOperation { operation, parts }).collect()
     }
 
-    /// As [`Self::crash`], where `keeps` says what reached the disk: it is asked once for each part of each operation of
-    /// [`Self::pending`], with the operation's number and the part's, from 0 on.
+    /// Like [`Self::crash`], but `keeps(operation, part)` decides for each part of [`Self::pending`] whether it
+    /// survives. Parts are numbered from 0.
     #[must_use]
     pub fn crash_keeping(&self, keeps: &mut dyn FnMut(u64, usize) -> bool) -> Self {
-        Self::of(self.shared.world.lock().crash_keeping(keeps))
+        Self::of(self.shared.state.lock().crash_keeping(keeps))
     }
 
-    /// Of all that is durable: names, lengths and bytes. Equal disks have equal hashes.
+    /// A hash of the durable names, lengths and bytes.
     #[must_use]
     pub fn image_hash(&self) -> u128 {
-        self.shared.world.lock().hash()
+        self.shared.state.lock().hash()
     }
 
-    /// The disk as the next process finds it if this one is killed now: every change can be read, and what was not
-    /// synced still is not. This one stays as it is, as with [`Self::crash`].
+    /// A copy of the disk as the next process would find it after a kill. Unsynced changes are readable but still
+    /// unsynced.
     #[must_use]
     pub fn kill(&self) -> Self {
-        Self::of(self.shared.world.lock().kill())
+        Self::of(self.shared.state.lock().kill())
     }
 
-    /// Lets the power go after `operations` more operations: every later call fails.
+    /// Cuts the power after `operations` more operations. Every later call fails.
     pub fn crash_after(&self, operations: u64) {
-        let mut world = self.shared.world.lock();
-        world.power_ends_at = Some(world.operations + operations);
+        let mut state = self.shared.state.lock();
+        state.power_ends_at = Some(state.operations + operations);
     }
 
-    /// How many operations have changed something, or tried to while the power was on.
+    /// The number of modifying operations attempted while the power was on.
     #[must_use]
     pub fn operation_count(&self) -> u64 {
-        self.shared.world.lock().operations
+        self.shared.state.lock().operations
     }
 
-    /// Plans a trouble. Of several that fit a call, the one that was planned first happens.
+    /// Plans a fault. If several match a call, the first one planned fires.
     pub fn plan(&self, trouble: Trouble) {
-        self.shared.world.lock().troubles.plan(trouble);
+        self.shared.state.lock().faults.planned.push(trouble);
     }
 
-    /// Forgets what is planned and has not happened.
+    /// Cancels all planned faults.
     pub fn forget_troubles(&self) {
-        self.shared.world.lock().troubles.forget();
+        self.shared.state.lock().faults.planned.clear();
     }
 
     /// How many faults have happened.
     #[must_use]
     pub fn faults_happened(&self) -> u64 {
-        self.shared.world.lock().troubles.struck
+        self.shared.state.lock().faults.fired
     }
 
-    /// Half of all calls that read or write take a part of what they could, as a kernel may: reads any part, writes up
-    /// to the end of a unit. Each counts as an operation. It stays so after a power cut.
+    /// Makes half of all reads and writes short. Short writes end at a unit boundary, and each counts as an operation.
+    /// The setting survives a power cut.
     pub fn set_short_io(&self, short: bool) {
-        self.shared.world.lock().troubles.short = short;
+        self.shared.state.lock().faults.short = short;
     }
 
-    /// Calls of this kind, of files whose path has this part, block until what is returned is dropped.
+    /// Blocks calls of this kind on paths with the component `part`, until the guard is dropped.
     #[must_use]
     pub fn stall(&self, call: Call, part: &str) -> Stall {
-        let mut world = self.shared.world.lock();
-        let number = world.troubles.next_stall;
-        world.troubles.next_stall += 1;
-        world.troubles.stalls.push((number, call, part.into()));
+        let mut state = self.shared.state.lock();
+        let number = state.faults.next_stall;
+        state.faults.next_stall += 1;
+        state.faults.stalls.push((number, call, part.into()));
         Stall { shared: self.shared.clone(), number }
     }
 
-    /// The next `sync_data` fails. What it should have made durable can be read until the power goes; the syncs after it
-    /// know nothing of it.
+    /// Fails the next `sync_data`. The unsynced data stays readable until a power cut, but later syncs skip it.
     pub fn fail_next_sync(&self) {
         self.plan(Trouble::new(Fault::FailSync));
     }
 
-    /// The same for the next `sync_data` of a file that was opened by this name.
+    /// Like [`Self::fail_next_sync`], for files with the same name as `path`.
     ///
     /// # Panics
-    /// When the path ends in no name.
+    /// If `path` has no file name.
     pub fn fail_next_sync_of(&self, path: &Path) {
         let name = path.file_name().and_then(|name| name.to_str()).expect("a file has a name");
         self.plan(Trouble::new(Fault::FailSync).of(name));
     }
 
-    /// The whole disk holds this many bytes (of file lengths); growing beyond fails with `StorageFull`. `None`: no
-    /// limit.
+    /// Limits the total length of all files; exceeding it fails with `StorageFull`. `None` removes the limit.
     pub fn set_space_limit(&self, bytes: Option<u64>) {
-        self.shared.world.lock().space_limit = bytes;
+        self.shared.state.lock().space_limit = bytes;
     }
 
-    /// Flips one bit (0 to 7) of a file, durably: the disk rots.
+    /// Durably flips one bit (0 to 7) of a file, to simulate bit rot.
     ///
     /// # Panics
-    /// When the file is not there, or not that long.
+    /// If the file does not exist or is too short.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) {
-        self.shared.world.lock().flip_bit(path, offset, bit);
+        self.shared.state.lock().flip_bit(path, offset, bit);
     }
 }
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        let inode = {
-            let mut world = self.shared.enter(Call::Open, path);
-            world.strike_open(path, "open")?;
-            world.open(path, mode)?
-        };
+        let mut state = self.shared.enter(Call::Open, path);
+        state.fire_open(path, "open")?;
+        let inode = state.open(path, mode)?;
         let writable = mode != OpenMode::Read;
         Ok(Arc::new(SimFile { shared: self.shared.clone(), inode, path: path.to_path_buf(), writable }))
     }
 
     fn exists(&self, path: &Path) -> Result<bool, StorageError> {
-        let world = self.shared.world.lock();
-        world.powered(path)?;
-        Ok(world.names.contains_key(path))
+        let state = self.shared.state.lock();
+        state.powered(path)?;
+        Ok(state.names.contains_key(path))
     }
 
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
-        self.shared.world.lock().create_dir_all(path)
+        self.shared.state.lock().create_dir_all(path)
     }
 
     fn list_dir(&self, path: &Path) -> Result<Vec<String>, StorageError> {
-        let world = self.shared.world.lock();
-        world.powered(path)?;
-        if world.names.get(path) != Some(&Node::Directory) {
-            return Err(state::failed(path, "list", std::io::ErrorKind::NotFound));
-        }
-        let inside = world.names.keys().filter(|name| name.parent() == Some(path));
+        let state = self.shared.state.lock();
+        state.powered(path)?;
+        state.ensure_directory(path, "list")?;
+        let inside = state.names.keys().filter(|name| name.parent() == Some(path));
         let names = inside.filter_map(|name| name.file_name()?.to_str().map(String::from));
         Ok(names.collect())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
-        self.shared.world.lock().rename(from, to)
+        self.shared.state.lock().rename(from, to)
     }
 
     fn remove_file(&self, path: &Path) -> Result<(), StorageError> {
-        self.shared.world.lock().remove_file(path)
+        self.shared.state.lock().remove_file(path)
     }
 
     fn remove_dir_all(&self, path: &Path) -> Result<(), StorageError> {
-        self.shared.world.lock().remove_dir_all(path)
+        self.shared.state.lock().remove_dir_all(path)
     }
 
     fn sync_dir(&self, path: &Path) -> Result<(), StorageError> {
-        let mut world = self.shared.enter(Call::SyncDirectory, path);
-        world.strike_open(path, "open directory")?;
-        world.sync_dir(path)
+        let mut state = self.shared.enter(Call::SyncDirectory, path);
+        state.fire_open(path, "open directory")?;
+        state.sync_dir(path)
     }
 
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
-        {
-            let mut world = self.shared.world.lock();
-            world.powered(path)?;
-            if !world.locks.insert(path.to_path_buf()) {
-                return Ok(None);
-            }
+        let mut state = self.shared.state.lock();
+        state.powered(path)?;
+        if !state.locks.insert(path.to_path_buf()) {
+            return Ok(None);
         }
         Ok(Some(Box::new(SimLock { shared: self.shared.clone(), path: path.to_path_buf() })))
     }
 
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
-        let world = self.shared.world.lock();
-        world.powered(path)?;
-        Ok(world.space_limit.map_or(1 << 50, |limit| limit.saturating_sub(world.used_bytes())))
+        let state = self.shared.state.lock();
+        state.powered(path)?;
+        Ok(state.space_limit.map_or(1 << 50, |limit| limit.saturating_sub(state.used_bytes())))
     }
 }
 
 struct SimLock {
-    shared: Arc<Shared>,
+    shared: Arc<SimShared>,
     path: std::path::PathBuf,
 }
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.shared.world.lock().locks.remove(&self.path);
+        self.shared.state.lock().locks.remove(&self.path);
     }
+}
+
+/// Splits a byte range at block boundaries. Yields (block number, range in the block, range relative to `offset`).
+fn pieces(offset: u64, length: u64) -> impl Iterator<Item = (u64, Range<usize>, Range<usize>)> {
+    let end = offset + length;
+    let blocks = if length == 0 { 0..0 } else { offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) };
+    blocks.map(move |block| {
+        let start = block * BLOCK_BYTES;
+        let relative_to = |base| (offset.max(start) - base) as usize..(end.min(start + BLOCK_BYTES) - base) as usize;
+        (block, relative_to(start), relative_to(offset))
+    })
 }

@@ -22,7 +22,7 @@ fn content(disk: &SimDisk) -> Vec<u8> {
 }
 
 #[test]
-fn a_torn_write_is_torn_between_units_of_the_disk_and_they_go_whole() {
+fn writes_tear_only_at_unit_boundaries() {
     for unit in [SECTOR_BYTES, LARGE_SECTOR_BYTES] {
         let disk = SimDisk::with_unit(1, unit);
         let file = new_file(&disk, &[1; 16_384]);
@@ -43,7 +43,7 @@ fn a_torn_write_is_torn_between_units_of_the_disk_and_they_go_whole() {
 }
 
 #[test]
-fn every_operation_that_is_pending_can_be_kept_or_lost_by_itself() {
+fn pending_operations_are_kept_or_lost_independently() {
     let disk = SimDisk::new(1);
     let file = new_file(&disk, &[1; 4096]);
     assert!(disk.pending().is_empty());
@@ -69,7 +69,7 @@ fn every_operation_that_is_pending_can_be_kept_or_lost_by_itself() {
 }
 
 #[test]
-fn equal_disks_have_equal_hashes_and_others_have_others() {
+fn the_image_hash_depends_only_on_durable_content() {
     let disk = SimDisk::new(1);
     let file = new_file(&disk, &[1; 8192]);
     let before = disk.image_hash();
@@ -88,7 +88,7 @@ fn equal_disks_have_equal_hashes_and_others_have_others() {
 }
 
 #[test]
-fn troubles_happen_where_when_and_as_often_as_planned() {
+fn faults_fire_as_planned() {
     let disk = SimDisk::new(1);
     let file = new_file(&disk, &[1; 4096]);
     disk.plan(Trouble::new(Fault::FailRead).of("file").after(2).times(2));
@@ -98,14 +98,14 @@ fn troubles_happen_where_when_and_as_often_as_planned() {
     assert_eq!(disk.faults_happened(), 2);
 
     disk.plan(Trouble::new(Fault::FailWrite));
-    let error = file.write_at(&[IoSlice::new(&[2; 2048])], 0).expect_err("told to fail");
+    let error = file.write_at(&[IoSlice::new(&[2; 2048])], 0).expect_err("injected failure");
     assert!(matches!(error, StorageError::Io { operation: "write", .. }), "{error}");
     file.write_at(&[IoSlice::new(&[1; 2048])], 0).expect("once");
     disk.plan(Trouble::new(Fault::NoSpace));
-    assert!(file.set_len(10_000).expect_err("told to fail").is_no_space());
+    assert!(file.set_len(10_000).expect_err("injected failure").is_no_space());
     disk.plan(Trouble::new(Fault::FailSyncDirectory));
     disk.open(Path::new("/new"), OpenMode::CreateNew).expect("create");
-    disk.sync_dir(Path::new("/")).expect_err("told to fail");
+    disk.sync_dir(Path::new("/")).expect_err("injected failure");
     assert!(!disk.crash(CrashChoice::LoseAll).exists(Path::new("/new")).expect("look"));
 
     disk.plan(Trouble::new(Fault::FailRead).one_in(10).times(u64::MAX));
@@ -130,7 +130,7 @@ fn lost_and_misdirected_writes_are_acknowledged() {
 }
 
 #[test]
-fn short_calls_are_whole_for_the_caller_and_count_each() {
+fn short_calls_are_continued_and_counted() {
     let disk = SimDisk::new(1);
     disk.set_short_io(true);
     let bytes: Vec<u8> = (0..60_000_u32).map(|at| (at % 251) as u8).collect();
@@ -141,7 +141,7 @@ fn short_calls_are_whole_for_the_caller_and_count_each() {
 }
 
 #[test]
-fn a_call_hangs_until_it_is_let_go() {
+fn a_stalled_call_blocks_until_released() {
     let disk = SimDisk::new(1);
     let file = new_file(&disk, &[1; 512]);
     let stall = disk.stall(Call::Sync, "file");

@@ -1,6 +1,4 @@
-//! The state of a simulated disk: files, names, what is durable of them, and the troubles that are planned.
-//!
-//! What a power cut leaves.
+//! The state of a simulated disk, and what a crash leaves of it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::{Error, ErrorKind};
@@ -11,20 +9,20 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::OpenMode;
 use crate::error::StorageError;
 use crate::sim::CrashChoice;
-use crate::sim::faults::{Call, Chance, Troubles};
+use crate::sim::faults::{Call, FaultPlan, SplitMix};
 use crate::sim::inode::Inode;
 
-/// What a name stands for.
+/// The target of a name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Node {
     Directory,
     File(u64),
 }
 
-/// A change of names that no `sync_dir` has made durable. Its directories are those of the paths.
+/// A directory change that is not yet synced.
 #[derive(Clone)]
 pub(super) enum NameChange {
-    Make(PathBuf, Node),
+    Create(PathBuf, Node),
     Remove(PathBuf),
     Rename { from: PathBuf, to: PathBuf, node: Node },
 }
@@ -32,7 +30,7 @@ pub(super) enum NameChange {
 impl NameChange {
     pub fn apply(&self, names: &mut BTreeMap<PathBuf, Node>) {
         match self {
-            Self::Make(path, node) => {
+            Self::Create(path, node) => {
                 names.insert(path.clone(), *node);
             }
             Self::Remove(path) => {
@@ -48,28 +46,26 @@ impl NameChange {
     }
 
     fn is_in(&self, directory: &Path) -> bool {
-        match self {
-            Self::Make(path, _) | Self::Remove(path) | Self::Rename { to: path, .. } => {
-                path.parent() == Some(directory)
-            }
-        }
+        let (Self::Create(path, _) | Self::Remove(path) | Self::Rename { to: path, .. }) = self;
+        path.parent() == Some(directory)
     }
 }
 
-pub(super) struct World {
+#[derive(Default)]
+pub(super) struct SimState {
     pub seed: u64,
-    /// What is written whole or not at all, in bytes.
+    /// The size of an atomic write.
     pub unit_bytes: usize,
     pub inodes: BTreeMap<u64, Inode>,
     pub names: BTreeMap<PathBuf, Node>,
     pub durable_names: BTreeMap<PathBuf, Node>,
-    /// Each with the operation that made it.
+    /// Each change with its operation number.
     pub name_changes: Vec<(u64, NameChange)>,
     pub locks: HashSet<PathBuf>,
     pub operations: u64,
     pub power_ends_at: Option<u64>,
     pub space_limit: Option<u64>,
-    pub troubles: Troubles,
+    pub faults: FaultPlan,
     next_inode: u64,
 }
 
@@ -77,53 +73,27 @@ pub(super) fn failed(path: &Path, operation: &'static str, kind: ErrorKind) -> S
     StorageError::io(path, 0, operation, &kind.into())
 }
 
-impl World {
+impl SimState {
     pub fn new(seed: u64, unit_bytes: usize) -> Self {
         let names = BTreeMap::from([(PathBuf::from("/"), Node::Directory)]);
-        Self::with(seed, unit_bytes, BTreeMap::new(), names, 1)
+        Self { seed, unit_bytes, next_inode: 1, ..Self::default() }.restarted(BTreeMap::new(), names)
     }
 
-    /// A disk where everything is durable.
-    pub fn with(
-        seed: u64,
-        unit_bytes: usize,
-        inodes: BTreeMap<u64, Inode>,
-        names: BTreeMap<PathBuf, Node>,
-        next_inode: u64,
-    ) -> Self {
-        Self {
-            seed,
-            unit_bytes,
-            inodes,
-            durable_names: names.clone(),
-            names,
-            name_changes: Vec::new(),
-            locks: HashSet::new(),
-            operations: 0,
-            power_ends_at: None,
-            space_limit: None,
-            troubles: Troubles::new(seed),
-            next_inode,
-        }
+    /// A disk with the same settings and the given files and durable names. It has no locks, limits or planned faults.
+    fn restarted(&self, inodes: BTreeMap<u64, Inode>, names: BTreeMap<PathBuf, Node>) -> Self {
+        let Self { seed, unit_bytes, next_inode, .. } = *self;
+        let faults = FaultPlan::new(seed, self.faults.short);
+        Self { seed, unit_bytes, next_inode, faults, inodes, durable_names: names.clone(), names, ..Self::default() }
     }
 
-    pub fn next_inode(&self) -> u64 {
-        self.next_inode
-    }
-
-    /// The same disk for the next process: what is not synced is still not synced. Locks are free, and no trouble is
-    /// planned.
+    /// The disk as the next process finds it. Unsynced changes stay unsynced.
     pub fn kill(&self) -> Self {
-        let inodes = self.inodes.clone();
-        let mut troubles = Troubles::new(self.seed);
-        troubles.short = self.troubles.short;
         Self {
-            troubles,
             names: self.names.clone(),
             name_changes: self.name_changes.clone(),
-            // Operations go on being numbered where they were: what is pending has the lower numbers.
+            // Numbering continues, so pending operations keep the lower numbers.
             operations: self.operations,
-            ..Self::with(self.seed, self.unit_bytes, inodes, self.durable_names.clone(), self.next_inode)
+            ..self.restarted(self.inodes.clone(), self.durable_names.clone())
         }
     }
 
@@ -152,23 +122,20 @@ impl World {
         Some(self.operations)
     }
 
-    /// The same, for those that name the path.
+    /// Like [`Self::count`], but fails with an error for `path`.
     pub fn operate(&mut self, path: &Path) -> Result<u64, StorageError> {
         self.powered(path)?;
         Ok(self.count().expect("the power is on"))
     }
 
     pub fn inode_mut(&mut self, inode: u64) -> &mut Inode {
-        self.inodes.get_mut(&inode).expect("an open file is there")
+        self.inodes.get_mut(&inode).expect("an open file has an inode")
     }
 
     pub fn used_bytes(&self) -> u64 {
-        let named: BTreeSet<u64> = self.names.values().filter_map(|node| self.file_of(*node)).collect();
+        let inode_of = |node: &Node| if let Node::File(inode) = node { Some(*inode) } else { None };
+        let named: BTreeSet<u64> = self.names.values().filter_map(inode_of).collect();
         named.iter().map(|inode| self.inodes[inode].current.len() as u64).sum()
-    }
-
-    fn file_of(&self, node: Node) -> Option<u64> {
-        if let Node::File(inode) = node { Some(inode) } else { None }
     }
 
     /// Whether a file may grow to `length` within the limit on space.
@@ -183,7 +150,12 @@ impl World {
         self.name_changes.push((operation, change));
     }
 
-    fn parent_is_there(&self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
+    pub fn ensure_directory(&self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
+        let exists = self.names.get(path) == Some(&Node::Directory);
+        if exists { Ok(()) } else { Err(failed(path, operation, ErrorKind::NotFound)) }
+    }
+
+    fn ensure_parent(&self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
         let parent = path.parent().and_then(|parent| self.names.get(parent));
         if parent == Some(&Node::Directory) { Ok(()) } else { Err(failed(path, operation, ErrorKind::NotFound)) }
     }
@@ -194,28 +166,23 @@ impl World {
             (Some(Node::File(inode)), OpenMode::Read | OpenMode::Write | OpenMode::WriteBlocks) => Ok(inode),
             (Some(Node::Directory), _) => Err(failed(path, "open", ErrorKind::IsADirectory)),
             (Some(_), OpenMode::CreateNew) => Err(failed(path, "create", ErrorKind::AlreadyExists)),
-            (None, OpenMode::Read | OpenMode::Write | OpenMode::WriteBlocks) => {
-                Err(failed(path, "open", ErrorKind::NotFound))
-            }
             (None, OpenMode::CreateNew) => {
-                self.parent_is_there(path, "create")?;
+                self.ensure_parent(path, "create")?;
                 let operation = self.operate(path)?;
                 let inode = self.next_inode;
                 self.next_inode += 1;
                 self.inodes.insert(inode, Inode::new(self.unit_bytes));
-                self.change_names(operation, NameChange::Make(path.to_path_buf(), Node::File(inode)));
+                self.change_names(operation, NameChange::Create(path.to_path_buf(), Node::File(inode)));
                 Ok(inode)
             }
+            (None, _) => Err(failed(path, "open", ErrorKind::NotFound)),
         }
     }
 
-    /// Fails where it is planned that too many files are open.
-    pub fn strike_open(&mut self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
-        const EMFILE: i32 = 24;
-        match self.troubles.strike(Call::Open, path) {
-            Some(_) => Err(StorageError::io(path, 0, operation, &Error::from_raw_os_error(EMFILE))),
-            None => Ok(()),
-        }
+    /// Fails with `EMFILE` if that fault is planned for this call.
+    pub fn fire_open(&mut self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
+        let fails = self.faults.fire(Call::Open, path).is_some();
+        if fails { Err(StorageError::io(path, 0, operation, &rustix::io::Errno::MFILE.into())) } else { Ok(()) }
     }
 
     pub fn create_dir_all(&mut self, path: &Path) -> Result<(), StorageError> {
@@ -226,7 +193,7 @@ impl World {
         }
         for directory in missing.into_iter().rev() {
             let operation = self.operate(directory)?;
-            self.change_names(operation, NameChange::Make(directory.to_path_buf(), Node::Directory));
+            self.change_names(operation, NameChange::Create(directory.to_path_buf(), Node::Directory));
         }
         match self.names.get(path) {
             Some(Node::Directory) => Ok(()),
@@ -238,7 +205,7 @@ impl World {
         let Some(node @ Node::File(_)) = self.names.get(from).copied() else {
             return Err(failed(from, "rename", ErrorKind::NotFound));
         };
-        self.parent_is_there(to, "rename")?;
+        self.ensure_parent(to, "rename")?;
         let operation = self.operate(from)?;
         self.change_names(operation, NameChange::Rename { from: from.to_path_buf(), to: to.to_path_buf(), node });
         Ok(())
@@ -254,9 +221,7 @@ impl World {
     }
 
     pub fn remove_dir_all(&mut self, path: &Path) -> Result<(), StorageError> {
-        if self.names.get(path) != Some(&Node::Directory) {
-            return Err(failed(path, "remove", ErrorKind::NotFound));
-        }
+        self.ensure_directory(path, "remove")?;
         let inside: Vec<PathBuf> = self.names.keys().filter(|name| name.starts_with(path)).cloned().collect();
         for name in inside.into_iter().rev() {
             let operation = self.operate(path)?;
@@ -266,18 +231,14 @@ impl World {
     }
 
     pub fn sync_dir(&mut self, path: &Path) -> Result<(), StorageError> {
-        if self.names.get(path) != Some(&Node::Directory) {
-            return Err(failed(path, "sync directory", ErrorKind::NotFound));
-        }
+        self.ensure_directory(path, "sync directory")?;
         self.operate(path)?;
-        if self.troubles.strike(Call::SyncDirectory, path).is_some() {
+        if self.faults.fire(Call::SyncDirectory, path).is_some() {
             return Err(StorageError::io(path, 0, "sync directory", &Error::other("injected")));
         }
-        let changes = std::mem::take(&mut self.name_changes);
-        let (synced, rest) = changes.into_iter().partition(|(_, change)| change.is_in(path));
-        self.name_changes = rest;
-        let synced: Vec<(u64, NameChange)> = synced;
-        synced.iter().for_each(|(_, change)| change.apply(&mut self.durable_names));
+        for (_, change) in self.name_changes.extract_if(.., |(_, change)| change.is_in(path)) {
+            change.apply(&mut self.durable_names);
+        }
         Ok(())
     }
 
@@ -289,7 +250,7 @@ impl World {
         inode.flip_bit(at, bit);
     }
 
-    /// What tells disks apart whose every change is durable: names, lengths and bytes.
+    /// A hash of the durable names, lengths and bytes.
     pub fn hash(&self) -> u128 {
         let mut hasher = Xxh3Default::new();
         for (path, node) in &self.durable_names {
@@ -303,23 +264,23 @@ impl World {
     }
 }
 
-impl World {
-    /// The disk after the power is back.
-    pub fn crash(&self, choice: CrashChoice) -> World {
+impl SimState {
+    /// The disk after a power cut.
+    pub fn crash(&self, choice: CrashChoice) -> SimState {
         match choice {
             CrashChoice::LoseAll => self.crash_keeping(&mut |_, _| false),
             CrashChoice::KeepAll => self.crash_keeping(&mut |_, _| true),
             CrashChoice::Seeded(seed) => {
-                let mut chance = Chance::new(self.seed ^ seed.rotate_left(32));
+                let mut random = SplitMix(self.seed ^ seed.rotate_left(32));
                 // The odds differ from seed to seed, so that some crashes lose nearly everything and some nearly nothing.
-                let odds = [16, 64, 128, 192, 240][chance.below(5)];
-                self.crash_keeping(&mut |_, _| chance.draw() % 256 < odds)
+                let odds = [16, 64, 128, 192, 240][random.below(5)];
+                self.crash_keeping(&mut |_, _| random.draw() % 256 < odds)
             }
         }
     }
 
-    /// The same, where `keeps` decides: it is asked once for each part of each operation that is not durable.
-    pub fn crash_keeping(&self, keeps: &mut dyn FnMut(u64, usize) -> bool) -> World {
+    /// Like [`Self::crash`], but calls `keeps` once for each part of each unsynced operation.
+    pub fn crash_keeping(&self, keeps: &mut dyn FnMut(u64, usize) -> bool) -> SimState {
         let mut parts: BTreeMap<u64, usize> = BTreeMap::new();
         let mut keeps = |operation: u64| {
             let part = parts.entry(operation).or_default();
@@ -332,7 +293,7 @@ impl World {
                 change.apply(&mut names);
             }
         }
-        // What stands in a directory that is not there is not there either.
+        // Entries of a lost directory are lost too.
         let mut reachable = BTreeMap::new();
         for (path, node) in names {
             let parent = path.parent();
@@ -342,12 +303,10 @@ impl World {
         }
         let inodes: BTreeMap<u64, Inode> =
             self.inodes.iter().map(|(number, inode)| (*number, inode.after(&mut keeps))).collect();
-        let mut world = World::with(self.seed, self.unit_bytes, inodes, reachable, self.next_inode());
-        world.troubles.short = self.troubles.short;
-        world
+        self.restarted(inodes, reachable)
     }
 
-    /// How many parts each operation has that is not durable, in order of operations.
+    /// The number of parts of each unsynced operation.
     pub fn pending(&self) -> BTreeMap<u64, usize> {
         let mut parts: BTreeMap<u64, usize> = BTreeMap::new();
         self.crash_keeping(&mut |operation, part| {

@@ -1,4 +1,4 @@
-//! A sector that the disk refuses to read, where a journal has written nothing yet.
+//! Unreadable sectors after the end of the journal.
 
 use std::io::Error;
 use std::path::Path;
@@ -11,28 +11,28 @@ use crate::journal::format::{FRAME_HEADER_BYTES, GROUP_BLOCK_BYTES, SEGMENT_HEAD
 use crate::journal::journal_test::{EMPTY, done, frames_after, small};
 use crate::journal::{Journal, JournalMode};
 
-/// Of each file, the block at `bad` cannot be read.
-struct BadDisk {
+/// Fails reads of the block at offset `bad` in every file.
+struct UnreadableBlockDisk {
     disk: SimDisk,
     bad: u64,
 }
 
-struct BadFile {
+struct UnreadableBlockFile {
     file: Arc<dyn DiskFile>,
     bad: u64,
 }
 
-impl DiskInFront for BadDisk {
+impl DiskInFront for UnreadableBlockDisk {
     fn behind(&self) -> &dyn Disk {
         &self.disk
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        Ok(Arc::new(BadFile { file: self.disk.open(path, mode)?, bad: self.bad }))
+        Ok(Arc::new(UnreadableBlockFile { file: self.disk.open(path, mode)?, bad: self.bad }))
     }
 }
 
-impl FileInFront for BadFile {
+impl FileInFront for UnreadableBlockFile {
     fn behind(&self) -> &dyn DiskFile {
         &*self.file
     }
@@ -47,18 +47,18 @@ impl FileInFront for BadFile {
 }
 
 #[test]
-fn a_sector_that_cannot_be_read_after_the_end_stops_no_opening() {
+fn an_unreadable_sector_after_the_end_does_not_prevent_opening() {
     let (disk, directory, options) = (SimDisk::new(1), Path::new("/journal"), small(JournalMode::Inline));
     let journal = Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
     let (callback, outcome) = done();
-    // A group that ends where a block of the disk does.
+    // A group that ends at a disk block boundary.
     let frames = frames_after(EMPTY, 1, &[BLOCK_BYTES as usize - GROUP_BLOCK_BYTES - FRAME_HEADER_BYTES]);
     journal.append(frames, callback).expect("append");
     outcome.recv().expect("the callback runs").expect("durable");
     let (last, left) = (journal.last(), disk.crash(CrashChoice::KeepAll));
     let end = SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     for bad in (end..options.segment_bytes).step_by(BLOCK_BYTES as usize) {
-        let disk = BadDisk { disk: left.crash(CrashChoice::KeepAll), bad };
+        let disk = UnreadableBlockDisk { disk: left.crash(CrashChoice::KeepAll), bad };
         let opened = Journal::open(Arc::new(disk), directory, options);
         if bad == end {
             assert!(opened.is_err(), "a group that was acknowledged may have been there");

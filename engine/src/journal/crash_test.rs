@@ -1,12 +1,12 @@
-//! The power goes at every single operation of a journal's life.
+//! Cuts the power after every single disk operation of a scenario.
 
 use calamus_disk::{CrashChoice, SimDisk};
 
-use crate::journal::rig_test::{Op, Rig};
+use crate::journal::rig_test::{JournalRig, Op};
 
-/// A life with everything in it: groups of several frames and of one, segments begun, left, cut away, purged, recycled;
-/// cuts within a group, at its start, at a segment's start, of everything; attests; jobs that wait together.
-fn life() -> Vec<Op> {
+/// Covers groups of one and several frames; starting, truncating, purging and recycling segments; truncation inside a
+/// group, at its start, at a segment's start and of everything; attests; and jobs queued together.
+fn scenario() -> Vec<Op> {
     let append = |length: usize, count: usize| Op::Append(vec![length; count]);
     vec![
         append(0, 1),
@@ -47,59 +47,58 @@ fn choices() -> impl Iterator<Item = CrashChoice> {
     [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain((0..6).map(CrashChoice::Seeded))
 }
 
-/// The number of operations of an undisturbed life.
+/// The number of disk operations without a crash.
 fn operations() -> u64 {
-    let mut rig = Rig::create(SimDisk::new(1));
-    assert!(rig.run(&life()), "undisturbed");
+    let mut rig = JournalRig::create(SimDisk::new(1));
+    assert!(rig.run(&scenario()), "undisturbed");
     rig.disk.operation_count()
 }
 
 #[test]
-fn nothing_promised_is_lost_and_nothing_cut_comes_back() {
+fn acknowledged_frames_survive_and_truncated_frames_stay_gone() {
     let operations = operations();
     assert!(operations > 100, "only {operations} operations");
     for boundary in 0..=operations {
         let disk = SimDisk::new(boundary);
         disk.crash_after(boundary);
-        let mut rig = Rig::create(disk);
-        let survived = rig.run(&life());
+        let mut rig = JournalRig::create(disk);
+        let survived = rig.run(&scenario());
         assert!(!survived || boundary == operations, "boundary {boundary}");
         for choice in choices() {
-            let context = format!("the power went after operation {boundary} of {operations}, {choice:?}");
+            let context = format!("power cut after operation {boundary} of {operations}, {choice:?}");
             let _context = OnPanic(&context);
             let Some(mut after) = rig.crash(choice) else { continue };
-            // It goes on, in a term of its own, through another life's worth of trouble.
+            // The journal stays usable, in a new term and through another crash.
             let more = [Op::Append(vec![77, 8000]), Op::Cut(1), Op::Append(vec![9, 9, 9]), Op::Reopen];
             assert!(after.run(&more));
-            let mut again = after.crash(CrashChoice::LoseAll).expect("there is one");
+            let mut again = after.crash(CrashChoice::LoseAll).expect("a journal exists");
             assert!(again.run(&[Op::Append(vec![1])]));
         }
     }
 }
 
-/// A frame is cut away, durably; another of the same index and length is written over it, and of that write only the block
-/// reaches the disk. The block is sound, and so is the frame behind it: it is of the right index, and follows the frame
-/// before. But it is the one that was cut.
+/// A frame is durably truncated and overwritten by another of the same index and length, but only the new group block
+/// reaches the disk. The old frame then looks valid and continues the log, yet must be rejected.
 #[test]
-fn a_cut_frame_does_not_come_back_under_the_block_of_another() {
+fn a_truncated_frame_does_not_reappear_under_a_new_block() {
     let append = |length| Op::Append(vec![length]);
-    // The first frame ends at 384 of a sector: behind a cut block there a group's block ends the sector.
-    let life = [append(240), append(100), Op::Cut(1), append(100), Op::Cut(1), append(100)];
-    let mut rig = Rig::create(SimDisk::new(1));
-    assert!(rig.run(&life));
+    // The first frame ends at byte 384 of a sector, so a truncation block and a group block fill that sector.
+    let scenario = [append(240), append(100), Op::Cut(1), append(100), Op::Cut(1), append(100)];
+    let mut rig = JournalRig::create(SimDisk::new(1));
+    assert!(rig.run(&scenario));
     let operations = rig.disk.operation_count();
     for seed in 0..300 {
         let disk = SimDisk::new(1);
         disk.crash_after(operations - 1);
-        let mut rig = Rig::create(disk);
-        assert!(!rig.run(&life), "the last sync is not done");
+        let mut rig = JournalRig::create(disk);
+        assert!(!rig.run(&scenario), "the last sync is not done");
         let context = format!("seed {seed}");
         let _context = OnPanic(&context);
-        rig.crash(CrashChoice::Seeded(seed)).expect("there is one");
+        rig.crash(CrashChoice::Seeded(seed)).expect("a journal exists");
     }
 }
 
-/// What the first opening after a kill finds it reports as durable: then it must be, when the power goes.
+/// Frames that opening reports as durable after a kill must survive a later power cut.
 #[test]
 fn kills_and_then_a_power_cut() {
     let operations = operations();
@@ -107,15 +106,15 @@ fn kills_and_then_a_power_cut() {
         for failed_syncs in [false, true] {
             let disk = SimDisk::new(boundary);
             disk.crash_after(boundary);
-            let mut rig = Rig::create(disk);
-            rig.run(&life());
+            let mut rig = JournalRig::create(disk);
+            rig.run(&scenario());
             for choice in [CrashChoice::LoseAll, CrashChoice::Seeded(boundary)] {
                 let context = format!(
                     "killed after operation {boundary} of {operations}, syncs failed: {failed_syncs}, {choice:?}"
                 );
                 let _context = OnPanic(&context);
                 let Some(mut opened) = rig.kill(failed_syncs) else { continue };
-                let mut after = opened.crash(choice).expect("there is one");
+                let mut after = opened.crash(choice).expect("a journal exists");
                 assert!(after.run(&[Op::Append(vec![77, 8000]), Op::Cut(1), Op::Append(vec![9])]));
                 drop(opened);
             }
@@ -129,17 +128,17 @@ fn power_cuts_while_opening() {
     for boundary in (0..operations).step_by(3) {
         let disk = SimDisk::new(boundary);
         disk.crash_after(boundary);
-        let mut rig = Rig::create(disk);
-        rig.run(&life());
+        let mut rig = JournalRig::create(disk);
+        rig.run(&scenario());
         for choice in [CrashChoice::KeepAll, CrashChoice::Seeded(boundary)] {
-            let context = format!("the power went after operation {boundary} of {operations}, {choice:?}");
+            let context = format!("power cut after operation {boundary} of {operations}, {choice:?}");
             let _context = OnPanic(&context);
             rig.crash_while_opening(choice);
         }
     }
 }
 
-/// Says where it was when a check failed.
+/// Prints its context if a check fails.
 struct OnPanic<'a>(&'a str);
 
 impl Drop for OnPanic<'_> {

@@ -1,5 +1,5 @@
-//! Bytes that rot: below the attested position they are damage, above it an unfinished group. What only looks like a
-//! block, or was one in another life of its file, is neither.
+//! Bad bytes are damage below the attested position, and an unfinished group above it. Forged blocks, and stale blocks
+//! in recycled files, are neither.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,10 +43,10 @@ fn place(position: JournalPosition) -> (PathBuf, u64) {
     (segment_path(directory(), position.0 / SEGMENT_BYTES), position.0 % SEGMENT_BYTES)
 }
 
-/// Groups over three segments, none begun by chance: 3 frames, 1 large frame, 2 frames, and so on.
+/// Groups that span three segments: 3 frames, 1 large frame, 2 frames, and so on.
 const GROUPS: [&[usize]; 7] = [&[100, 0, 300], &[50_000], &[10, 20_000], &[40_000], &[1, 2, 3], &[8000], &[600, 700]];
 
-/// A copy of a disk on which `GROUPS` stand, attested (closed) or as a power cut leaves them just after the last sync.
+/// A disk that holds `GROUPS`: either closed and attested, or after a power cut just after the last sync.
 fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) {
     let disk = SimDisk::new(1);
     let journal = create(&disk);
@@ -65,7 +65,7 @@ fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) 
     (disk.crash(CrashChoice::KeepAll), places)
 }
 
-/// Opens a damaged journal; checks that it says so, changes nothing, and goes on after a cut.
+/// Checks that opening reports the damage and changes nothing, and that the journal works after a truncation.
 fn check_damage(disk: &SimDisk, at: (PathBuf, u64), index: LogIndex) {
     let (journal, scan) = open(disk);
     let damage = scan.damage.as_ref().unwrap_or_else(|| panic!("no damage found at {at:?}"));
@@ -76,7 +76,7 @@ fn check_damage(disk: &SimDisk, at: (PathBuf, u64), index: LogIndex) {
     let next = frames_after(end_of(&journal), 2, &[5]);
     let refused = journal.append(next.clone(), done().0).expect_err("damaged");
     assert!(matches!(refused, StorageError::Corrupted { .. }), "{refused}");
-    assert_eq!(journal.purge(LogIndex(index.0)).expect("purge"), None, "nothing goes while there is damage");
+    assert_eq!(journal.purge(LogIndex(index.0)).expect("purge"), None, "damage prevents purging");
     let listed: Vec<_> = inspect(Arc::new(disk.clone()), directory()).expect("list").collect();
     assert_eq!(listed.len() as u64, index.0 + 1);
     assert!(matches!(listed.last(), Some(Err(StorageError::Corrupted { .. }))));
@@ -106,7 +106,7 @@ fn group_start(index: LogIndex) -> LogIndex {
 }
 
 #[test]
-fn below_the_attested_position_it_is_damage() {
+fn bad_bytes_below_the_attested_position_are_damage() {
     let (disk, places) = sample(true);
     for (index, position, bytes) in places {
         let (file, offset) = place(position);
@@ -134,12 +134,12 @@ fn below_the_attested_position_it_is_damage() {
 }
 
 #[test]
-fn above_it_everything_from_the_first_bad_frame_on_is_cut() {
+fn bad_bytes_above_the_attested_position_end_the_journal() {
     let (disk, places) = sample(false);
     let last_group = group_start(places.last().expect("frames").0);
     for (index, position, bytes) in places {
         let (file, offset) = place(position);
-        // With all headers there, the frames before a bad payload are known to be of this group; else none of it is.
+        // If all headers are intact, the frames before a bad payload are kept. Otherwise the group is discarded.
         for (at, kept) in [(60, last_group), (72, index)] {
             let changed = disk.crash(CrashChoice::KeepAll);
             if at < bytes as u64 {
@@ -162,7 +162,7 @@ fn above_it_everything_from_the_first_bad_frame_on_is_cut() {
     }
 }
 
-/// An attest is only ever a witness: without it, or with a bad one, all frames are there.
+/// An attest block is only a witness, so losing it loses no frame.
 #[test]
 fn a_bad_attest_costs_nothing() {
     let (disk, places) = sample(true);
@@ -207,7 +207,7 @@ fn a_missing_segment_is_damage() {
 }
 
 #[test]
-fn a_read_notices_what_rotted_meanwhile() {
+fn a_read_detects_damage_that_occurred_after_opening() {
     let disk = SimDisk::new(1);
     let journal = create(&disk);
     append(&journal, &GROUPS);
@@ -225,14 +225,14 @@ fn record(start: LogEnd, payload: Vec<u8>) -> Frame {
 
 /// A recycled file is full of sound frames and blocks: none of them is ever read again.
 #[test]
-fn a_recycled_segment_keeps_its_past_to_itself() {
+fn stale_frames_in_a_recycled_segment_are_ignored() {
     let disk = SimDisk::new(1);
     let journal = create(&disk);
     for _ in 0..20 {
         append(&journal, &[&[3000; 9], &[5000; 4], &[60_000]]);
         journal.purge(LogIndex(journal.last().expect("frames").index.0 - 1)).expect("purge");
         assert!(journal.stats().segments <= 2 && journal.stats().spares <= super::spare::KEPT_SPARES);
-        // A short group at the beginning of a recycled file, the past right behind it.
+        // A short group at the start of a recycled file, directly followed by stale frames.
         append(&journal, &[&[10]]);
         let (_, scan) = open(&disk.crash(CrashChoice::LoseAll));
         assert_eq!((scan.damage, scan.last.previous), (None, journal.last()));
@@ -267,10 +267,14 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
         payload.extend(block.encode());
     }
     journal.append(vec![record(end_of(&journal), payload)], done().0).expect("append");
-    assert_eq!(journal.position(LogIndex(2)), Some(JournalPosition(begin + 64)), "the test knows where it stands");
+    assert_eq!(
+        journal.position(LogIndex(2)),
+        Some(JournalPosition(begin + 64)),
+        "the frame is at the expected position"
+    );
     let (sound, scan) = open(&disk.crash(CrashChoice::LoseAll));
     assert_eq!((scan.damage, scan.frames), (None, 3));
-    // Torn, with its group's block there: the search goes on behind the group.
+    // The group is torn but its block is intact, so the search for a witness skips the group.
     drop(sound);
     let torn = disk.crash(CrashChoice::LoseAll);
     torn.flip_bit(&segment_path(directory(), 1), begin + 64 - SEGMENT_BYTES, 0);
@@ -278,10 +282,10 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
     assert_eq!((scan.damage, scan.frames), (None, 2));
 }
 
-/// A cut shifts what is written by a unit, so that a client's stale bytes can stand where a block is looked for, and they
-/// can look like one. They are not followed, and raise no epoch to where it ends.
+/// A truncation shifts later writes by one unit, so a client's stale bytes can end up where a block is expected. Forged
+/// blocks there are not accepted and cannot exhaust the epochs.
 #[test]
-fn forged_blocks_behind_the_end_change_nothing() {
+fn forged_blocks_after_the_end_change_nothing() {
     for kind in [GroupKind::Append, GroupKind::Cut, GroupKind::Attest] {
         for (epoch, number) in [(u64::MAX, u64::MAX), (1, u64::MAX), (u64::MAX, 3), (1, 3)] {
             let disk = SimDisk::new(1);
@@ -300,7 +304,11 @@ fn forged_blocks_behind_the_end_change_nothing() {
                 frames: 1,
                 chain_low: 0,
             };
-            assert_eq!(journal.position(LogIndex(1)).map(|at| at.0 + 320), Some(position.0), "the test knows the end");
+            assert_eq!(
+                journal.position(LogIndex(1)).map(|at| at.0 + 320),
+                Some(position.0),
+                "the end is at the expected position"
+            );
             let file = disk.open(&segment_path(directory(), 1), OpenMode::Write).expect("open");
             file.write_at(&[std::io::IoSlice::new(&forged.encode())], end).expect("write");
             let disk = disk.crash(CrashChoice::KeepAll);

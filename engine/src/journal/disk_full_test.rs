@@ -1,4 +1,4 @@
-//! What is said to be needed is never too little.
+//! The journal never underestimates the space that it needs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
 use crate::journal::{Journal, JournalMode};
 
 #[test]
-fn no_more_segments_are_made_than_were_counted() {
+fn new_segments_never_exceed_the_estimate() {
     let mut exact = 0;
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
@@ -30,13 +30,13 @@ fn no_more_segments_are_made_than_were_counted() {
             outcome.recv().expect("the callback runs").expect("durable");
             let begun = journal.stats().segments - before.segments;
             let made = begun.saturating_sub(before.spares) as u64 * MIN_SEGMENT_BYTES;
-            assert!(made <= needed, "seed {seed}: {lengths:?} took {made} bytes and {needed} were said");
+            assert!(made <= needed, "seed {seed}: {lengths:?} took {made} bytes and {needed} were estimated");
             exact += u32::from(made == needed);
             appended += bytes;
-            let behind = journal.bytes_behind(None);
-            assert!(behind >= appended, "seed {seed}: {appended} bytes, and {behind} were said");
+            let estimate = journal.bytes_behind(None);
+            assert!(estimate >= appended, "seed {seed}: {appended} bytes, and {estimate} were estimated");
             assert_eq!(journal.bytes_behind(journal.last()), 0);
         }
     }
-    assert!(exact > 100, "the bound is near: {exact} times of 800 it was what was taken");
+    assert!(exact > 100, "the estimate was exact in only {exact} of 800 cases");
 }

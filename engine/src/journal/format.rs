@@ -1,18 +1,18 @@
-//! Sizes and places of the journal's files, in one place.
+//! The journal's on-disk format: frames, group blocks and segments.
 //!
-//! A position in the journal is `segment number * segment bytes + offset in the segment`. Blocks and frames stand at
-//! multiples of [`UNIT_BYTES`], so that a group block never straddles a sector of 512 bytes: written over anything, it
-//! is there whole or not at all. That is what makes a cut atomic.
+//! A journal position is `segment number * segment size + offset in the segment`. Blocks and frames start at multiples
+//! of [`UNIT_BYTES`], so a block never straddles a 512-byte sector. This makes truncation atomic.
 //!
 //! ```text
-//! segment:  0     header (72 bytes used, see segment.rs)
-//!           2048  an attest block that says the same as the last one behind the frames, see writer.rs
-//!           4096  first group block, its frames, the next group block, ...
-//!           ...
-//!           end-64  used by no frame: room for the cut block that follows the segment's last frame
+//! segment:  0       header
+//!           2048    copy of the last attest block, see writer.rs
+//!           4096    first group block, its frames, the next group block, ...
+//!           end-64  reserved for a truncation block after the last frame
 //! ```
 //!
-//! A frame: one Raft entry as bytes. Encoded once, by the leader; every replica holds the same bytes.
+//! # Frame
+//!
+//! One Raft entry. The leader encodes it once, and every replica stores the same bytes.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -34,63 +34,65 @@
 //!     72        payload, then zeros up to a multiple of 8
 //! ```
 //!
-//! The group block: what one write begins with, where a cut stands, and how the end is attested. Local to a node, no
-//! part of any frame.
+//! # Group block
+//!
+//! Starts a group, truncates the journal or attests its end. Unlike frames, blocks are local to a node.
 //!
 //! ```text
 //! offset  size  field (little endian)
 //!      0     4  magic "CGRP"
 //!      4     2  format version (2)
-//!      6     1  kind: 1 append, 2 cut, 3 attest
+//!      6     1  kind: 1 append, 2 truncation, 3 attest
 //!      7     1  zero
 //!      8     8  group number
-//!     16     8  cut epoch
+//!     16     8  epoch
 //!     24     8  attested: the journal position up to which everything was durable when this block was written
 //!     32     8  own position
-//!     40     4  length, in units of 64 bytes: up to behind the last frame, padding included; of the block if it has none
-//!     44     4  low half of the chain value after the group's last frame; if it has none, of the frame that stands before
-//!     48     8  index of the first frame (of a cut: of the first frame it removed; of an attest: of the next frame)
+//!     40     4  length, in units of 64 bytes: the block and its frames, with padding
+//!     44     4  low half of the chain value after the group's last frame; without frames, after the previous frame
+//!     48     8  index of the first frame; without frames, of the next frame
 //!     56     4  number of frames
 //!     60     4  CRC-32 of bytes 0..60
 //! ```
 //!
-//! Segment files: their header, and how a file of the right size comes to be.
+//! # Segment header
 //!
 //! ```text
 //! offset  size  field (little endian)
 //!      0     4  magic "CSEG"
-//!      4     2  format version (2: that of the group blocks behind it)
+//!      4     2  format version (2, the same as for group blocks)
 //!      6     1  1 if there is a frame before the first one, else 0
 //!      7     1  zero
 //!      8     8  segment number
 //!     16     8  segment bytes
 //!     24     8  number of the first group
-//!     32     8  cut epoch
+//!     32     8  epoch
 //!     40     8  term of the frame before
 //!     48     8  index of the frame before
 //!     56     8  chain value of the frame before
 //!     64     4  zero
 //!     68     4  CRC-32 of bytes 0..68
-//!     72        zeros up to 4096, but for the second attest at 2048: a group block, see writer.rs
+//!     72        zeros up to 4096, except for the attest block at 2048
 //! ```
 
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, NEVER_REACHED, Term};
+use calamus_disk::le::{u16_at, u32_at, u64_at};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Blocks and frames start at multiples of this many bytes.
 pub const UNIT_BYTES: u64 = 64;
-/// The size of a segment's header, in bytes; the first group stands behind it.
+/// The size of a segment header. The first group follows it.
 pub const SEGMENT_HEADER_BYTES: u64 = 4096;
-/// Where in a segment's header the second attest stands, in bytes: in no block of the disk that has frames.
+/// The byte offset of the attest block's copy. It shares no disk block with any frame.
 pub const SECOND_ATTEST_OFFSET: u64 = 2048;
 /// The smallest segment, in bytes.
 pub const MIN_SEGMENT_BYTES: u64 = 64 << 10;
-/// The largest segment, in bytes: far above any use, it only keeps nonsense from disk or options out of the arithmetic.
+/// The largest segment, in bytes. It only protects the arithmetic from absurd options or headers.
 pub const MAX_SEGMENT_BYTES: u64 = 1 << 40;
-/// The number of a journal's first segment. Not 0, so that position 0 is nowhere.
+/// The number of a journal's first segment. It is not 0, so position 0 can mean "not written".
 pub const FIRST_SEGMENT: u64 = 1;
 
 pub(super) const SECTOR_BYTES: u64 = 512;
@@ -101,7 +103,7 @@ const _: () = assert!(SECOND_ATTEST_OFFSET.is_multiple_of(SECTOR_BYTES) && SECON
 /// The end of a log, or of a prefix of it: all that is needed to check the next frame.
 ///
 /// A journal, a segment, a backup and a seed stream each start at the end of the log before them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogEnd {
     /// The log id of the frame before this position; `None` for an empty log.
     pub previous: Option<LogId>,
@@ -139,13 +141,12 @@ impl LogEnd {
     }
 }
 
-/// Whether segments may have this size.
 pub(super) fn is_segment_size(bytes: u64) -> bool {
     (MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&bytes) && bytes.is_multiple_of(SECTOR_BYTES)
 }
 
-/// Turns positions into places in segments, and back.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Converts between journal positions and (segment, offset).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Geometry {
     /// The size of every segment, in bytes; fixed for the life of a journal.
     pub segment_bytes: u64,
@@ -161,33 +162,31 @@ impl Geometry {
         (position.0 / self.segment_bytes, position.0 % self.segment_bytes)
     }
 
-    /// Where groups end at the latest: the last unit stays free for a cut block.
+    /// The offset at which groups must end. The last unit is reserved for a truncation block.
     pub fn limit(self) -> u64 {
         self.segment_bytes - UNIT_BYTES
     }
 
-    /// How many bytes of frames fit behind a group block at `offset`.
-    pub fn room(self, offset: u64) -> u64 {
+    /// How many bytes of frames fit after a group block at `offset`.
+    pub fn capacity(self, offset: u64) -> u64 {
         self.limit().saturating_sub(offset + UNIT_BYTES)
     }
 
     /// How many bytes of frames fit in a fresh segment.
-    pub fn fresh_room(self) -> u64 {
-        self.room(SEGMENT_HEADER_BYTES)
+    pub fn fresh_capacity(self) -> u64 {
+        self.capacity(SEGMENT_HEADER_BYTES)
     }
 }
 
-/// The bytes a frame takes in a segment, up to where the next may start.
+/// The bytes that a frame occupies in a segment, padded to whole units.
 pub(super) fn span(frame_bytes: usize) -> u64 {
     (frame_bytes as u64).next_multiple_of(UNIT_BYTES)
 }
 
-/// The path of a segment.
 pub(super) fn segment_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{number:020}.seg"))
 }
 
-/// The path of a spare: a file of a segment's size that holds nothing of value.
 pub(super) fn spare_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("spare-{number}"))
 }
@@ -218,11 +217,11 @@ const HEADER_CRC_OFFSET: usize = 68;
 const _: () = assert!(CHAIN_OFFSET + 8 + 4 == HEADER_CRC_OFFSET && HEADER_CRC_OFFSET + 4 == FRAME_HEADER_BYTES);
 const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(FRAME_ALIGNMENT_BYTES));
 
-/// What a frame's payload is. Exhaustive: a node that met another kind could not apply its log.
+/// The kind of a frame's payload. Exhaustive: a node could not apply a log with an unknown kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// Nothing: a new leader's first entry.
+    /// No payload: a new leader's first entry.
     Blank = 1,
     /// A membership, opaque to the engine.
     Membership = 2,
@@ -230,7 +229,7 @@ pub enum FrameKind {
     Record = 3,
 }
 
-/// A payload with its sums, computed once by whoever makes it (outside the consensus core).
+/// A payload with its checksums. The producer computes them once, outside the consensus core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Payload {
     bytes: Bytes,
@@ -239,10 +238,10 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// Sums up `bytes`.
+    /// Computes the checksums of `bytes`.
     ///
     /// # Panics
-    /// When they are more than [`MAX_PAYLOAD_BYTES`].
+    /// If they exceed [`MAX_PAYLOAD_BYTES`].
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         assert!(bytes.len() <= MAX_PAYLOAD_BYTES, "a payload of {} bytes", bytes.len());
@@ -262,7 +261,7 @@ impl Payload {
     }
 }
 
-/// A frame: a decoded header with the header's bytes, and the payload.
+/// One log entry: a header and a verified payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     header: [u8; FRAME_HEADER_BYTES],
@@ -277,12 +276,12 @@ pub struct Frame {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// Fewer bytes than the header says, or than a header has.
+    /// The header or the payload is incomplete.
     #[error("the frame ends after {got} of {needed} bytes")]
     Short {
-        /// How many are there.
+        /// Bytes found.
         got: usize,
-        /// How many there should be.
+        /// Bytes expected.
         needed: usize,
     },
     /// The header's checksum, magic, version, kind or lengths are wrong.
@@ -293,7 +292,7 @@ pub enum FrameError {
     Payload(LogId),
 }
 
-/// A frame header taken from bytes, checked, with the payload still to come.
+/// A verified frame header, without its payload.
 #[derive(Clone, Debug)]
 pub struct FrameHeader {
     bytes: [u8; FRAME_HEADER_BYTES],
@@ -307,22 +306,14 @@ pub struct FrameHeader {
     pub chain: u64,
 }
 
-fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"))
-}
-
-fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"))
-}
-
-/// The bytes a frame with a payload of this length takes, padding included.
+/// The size of a frame with a payload of this length, including padding.
 #[must_use]
 pub const fn frame_bytes(payload_bytes: usize) -> usize {
     (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(FRAME_ALIGNMENT_BYTES)
 }
 
 impl FrameHeader {
-    /// Reads a header. Nothing is said of the payload yet.
+    /// Parses and verifies a header.
     pub fn parse(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some(bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Err(FrameError::Short { got: bytes.len(), needed: FRAME_HEADER_BYTES });
@@ -333,7 +324,7 @@ impl FrameHeader {
         if crc32fast::hash(&bytes[..HEADER_CRC_OFFSET]) != u32_at(bytes, HEADER_CRC_OFFSET) {
             return Err(FrameError::Header("checksum"));
         }
-        if u16::from_le_bytes([bytes[4], bytes[5]]) != FRAME_FORMAT_VERSION {
+        if u16_at(bytes, 4) != FRAME_FORMAT_VERSION {
             return Err(FrameError::Header("unknown format version"));
         }
         let kind = match bytes[6] {
@@ -384,7 +375,7 @@ impl FrameHeader {
         &self.bytes
     }
 
-    /// Joins the header with its payload (without padding), whose checksums are compared.
+    /// Attaches the payload (without padding) and verifies its checksums.
     pub fn with_payload(self, bytes: Bytes) -> Result<Frame, FrameError> {
         if bytes.len() != self.payload_bytes {
             return Err(FrameError::Short { got: bytes.len(), needed: self.payload_bytes });
@@ -399,7 +390,7 @@ impl FrameHeader {
 }
 
 impl Frame {
-    /// Encodes a frame that follows one with chain value `previous_chain`. Costs no look at the payload.
+    /// Encodes the frame that follows chain value `previous_chain`. Does not read the payload.
     #[must_use]
     pub fn encode(
         kind: FrameKind,
@@ -439,7 +430,7 @@ impl Frame {
         &self.header
     }
 
-    /// What the payload is.
+    /// The kind of payload.
     #[must_use]
     pub fn kind(&self) -> FrameKind {
         self.kind
@@ -481,7 +472,7 @@ pub const GROUP_BLOCK_BYTES: usize = 64;
 
 const GROUP_MAGIC: [u8; 4] = *b"CGRP";
 const GROUP_FORMAT_VERSION: u16 = 2;
-/// No block has an epoch or a number this far above one that was written before it: bytes that say so are none.
+/// How far a block's epoch or number can exceed those of an earlier block.
 const MAX_AHEAD: u64 = 1 << 40;
 const GROUP_CRC_OFFSET: usize = 60;
 const _: () = assert!(GROUP_CRC_OFFSET + 4 == GROUP_BLOCK_BYTES && GROUP_BLOCK_BYTES as u64 == UNIT_BYTES);
@@ -492,36 +483,36 @@ const _: () = assert!(GROUP_CRC_OFFSET + 4 == GROUP_BLOCK_BYTES && GROUP_BLOCK_B
 pub enum GroupKind {
     /// Frames follow.
     Append = 1,
-    /// Everything that stood from here on is gone.
+    /// Truncates the journal at this position.
     Cut = 2,
-    /// Nothing follows yet; what stands before is durable. The next group is written over it.
+    /// Records that everything before it is durable. The next group overwrites it.
     Attest = 3,
 }
 
 /// A decoded group block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupBlock {
-    /// What it does.
+    /// The kind of block.
     pub kind: GroupKind,
-    /// Its number. (epoch, number) only ever grows.
+    /// The group number. The pair (epoch, number) only increases.
     pub number: u64,
-    /// How many cuts were made before, and by, this block.
+    /// The number of truncations so far, including this block.
     pub epoch: u64,
-    /// Up to where the journal was durable when it was written.
+    /// The position up to which the journal was durable when the block was written.
     pub attested: JournalPosition,
-    /// Where it stands itself: bytes elsewhere that look like a block are none.
+    /// The block's own position. A copy of the block elsewhere is invalid.
     pub position: JournalPosition,
-    /// Where the next group may stand.
+    /// Where the next group may start.
     pub end: JournalPosition,
     /// The index of its first frame.
     pub first_index: LogIndex,
     /// How many frames follow.
     pub frames: u32,
-    /// [`chain_low`] of its last frame, or of the one before if it has none.
+    /// [`chain_low`] of its last frame, or of the previous frame if it has no frames.
     pub chain_low: u32,
 }
 
-/// As much of a chain value as a block names.
+/// The part of a chain value that a block stores.
 #[must_use]
 #[allow(clippy::cast_possible_truncation, reason = "the low half")]
 pub fn chain_low(chain: u64) -> u32 {
@@ -529,10 +520,17 @@ pub fn chain_low(chain: u64) -> u32 {
 }
 
 impl GroupBlock {
+    /// A block without frames that follows `last` and attests its own position.
+    pub(super) fn new(kind: GroupKind, (number, epoch): (u64, u64), position: JournalPosition, last: LogEnd) -> Self {
+        let end = JournalPosition(position.0 + UNIT_BYTES);
+        let (first_index, chain_low) = (last.next_index(), chain_low(last.chain));
+        Self { kind, number, epoch, attested: position, position, end, first_index, frames: 0, chain_low }
+    }
+
     /// The block as bytes.
     ///
     /// # Panics
-    /// When its end is not a number of units behind it.
+    /// If the group's length is not a whole number of units.
     #[must_use]
     pub fn encode(&self) -> [u8; GROUP_BLOCK_BYTES] {
         let length = self.end.0 - self.position.0;
@@ -555,16 +553,15 @@ impl GroupBlock {
         bytes
     }
 
-    /// Reads a block that should stand at `position`; `None` if there is none.
+    /// Decodes the bytes read at `position`. Returns `None` unless they are a valid block for that position.
     #[must_use]
     pub fn decode(bytes: &[u8], position: JournalPosition) -> Option<Self> {
         let bytes = bytes.first_chunk::<GROUP_BLOCK_BYTES>()?;
         if bytes[0..4] != GROUP_MAGIC {
             return None;
         }
-        let crc = u32::from_le_bytes(bytes[GROUP_CRC_OFFSET..].try_into().expect("4 bytes"));
-        if crc32fast::hash(&bytes[..GROUP_CRC_OFFSET]) != crc
-            || u16::from_le_bytes([bytes[4], bytes[5]]) != GROUP_FORMAT_VERSION
+        if crc32fast::hash(&bytes[..GROUP_CRC_OFFSET]) != u32_at(bytes, GROUP_CRC_OFFSET)
+            || u16_at(bytes, 4) != GROUP_FORMAT_VERSION
         {
             return None;
         }
@@ -574,23 +571,21 @@ impl GroupBlock {
             3 => GroupKind::Attest,
             _ => return None,
         };
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"));
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"));
         let block = Self {
             kind,
-            number: u64_at(8),
-            epoch: u64_at(16),
-            attested: JournalPosition(u64_at(24)),
-            position: JournalPosition(u64_at(32)),
-            end: JournalPosition(u64_at(32).checked_add(u64::from(u32_at(40)) * UNIT_BYTES)?),
-            first_index: LogIndex(u64_at(48)),
-            frames: u32_at(56),
-            chain_low: u32_at(44),
+            number: u64_at(bytes, 8),
+            epoch: u64_at(bytes, 16),
+            attested: JournalPosition(u64_at(bytes, 24)),
+            position: JournalPosition(u64_at(bytes, 32)),
+            end: JournalPosition(u64_at(bytes, 32).checked_add(u64::from(u32_at(bytes, 40)) * UNIT_BYTES)?),
+            first_index: LogIndex(u64_at(bytes, 48)),
+            frames: u32_at(bytes, 56),
+            chain_low: u32_at(bytes, 44),
         };
         (block.position == position).then_some(block)
     }
 
-    /// Whether epoch and number are at most as far above these as those of a later block can be.
+    /// Whether this block's epoch and number are plausibly close to those of an earlier block.
     #[must_use]
     pub fn is_near(&self, epoch: u64, number: u64) -> bool {
         self.epoch.saturating_sub(epoch) <= MAX_AHEAD && self.number.saturating_sub(number) <= MAX_AHEAD
@@ -601,20 +596,20 @@ const SEGMENT_MAGIC: [u8; 4] = *b"CSEG";
 const SEGMENT_FORMAT_VERSION: u16 = 2;
 const SEGMENT_CRC_OFFSET: usize = 68;
 const SEGMENT_USED_BYTES: usize = SEGMENT_CRC_OFFSET + 4;
-const _: () = assert!(SEGMENT_USED_BYTES <= 512, "the header is written whole or not at all: it stays within a sector");
+const _: () = assert!(SEGMENT_USED_BYTES <= 512, "the header fits one sector, so it is written atomically");
 
 /// A decoded segment header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
-    /// The segment's number; a recycled file has an older one until its first group is written.
+    /// The segment's number. A recycled file keeps its old header until its first group is written.
     pub number: u64,
     /// The size of every segment of this journal, in bytes.
     pub segment_bytes: u64,
-    /// The number its first group has.
+    /// The number of its first group.
     pub first_group: u64,
-    /// The cut epoch its first group has.
+    /// The epoch of its first group.
     pub epoch: u64,
-    /// The frame before its first one.
+    /// The end of the log before this segment.
     pub start: LogEnd,
 }
 
@@ -639,7 +634,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Reads a header; the reason in words if the bytes are none.
+    /// Parses and verifies a header. The error describes the defect.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let Some(bytes) = bytes.first_chunk::<SEGMENT_USED_BYTES>() else {
             return Err("the segment ends within its header");
@@ -647,21 +642,19 @@ impl SegmentHeader {
         if bytes[0..4] != SEGMENT_MAGIC {
             return Err("no segment magic");
         }
-        let crc = u32::from_le_bytes(bytes[SEGMENT_CRC_OFFSET..].try_into().expect("4 bytes"));
-        if crc32fast::hash(&bytes[..SEGMENT_CRC_OFFSET]) != crc {
+        if crc32fast::hash(&bytes[..SEGMENT_CRC_OFFSET]) != u32_at(bytes, SEGMENT_CRC_OFFSET) {
             return Err("the segment header does not match its checksum");
         }
-        if u16::from_le_bytes([bytes[4], bytes[5]]) != SEGMENT_FORMAT_VERSION {
+        if u16_at(bytes, 4) != SEGMENT_FORMAT_VERSION {
             return Err("unknown format version of a segment");
         }
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"));
-        let previous = (bytes[6] != 0).then(|| LogId::new(u64_at(40), u64_at(48)));
+        let previous = (bytes[6] != 0).then(|| LogId::new(u64_at(bytes, 40), u64_at(bytes, 48)));
         let header = Self {
-            number: u64_at(8),
-            segment_bytes: u64_at(16),
-            first_group: u64_at(24),
-            epoch: u64_at(32),
-            start: LogEnd { previous, chain: u64_at(56) },
+            number: u64_at(bytes, 8),
+            segment_bytes: u64_at(bytes, 16),
+            first_group: u64_at(bytes, 24),
+            epoch: u64_at(bytes, 32),
+            start: LogEnd { previous, chain: u64_at(bytes, 56) },
         };
         let (term, index) = previous.map_or((0, 0), |previous| (previous.term.0, previous.index.0));
         let end = header.number.saturating_mul(header.segment_bytes);

@@ -51,7 +51,7 @@ fn golden_group_block() {
 }
 
 #[test]
-fn a_block_elsewhere_or_with_a_flipped_bit_is_none() {
+fn a_misplaced_or_corrupted_block_is_rejected() {
     let bytes = block().encode();
     assert_eq!(GroupBlock::decode(&bytes, JournalPosition(0x4480)), None);
     assert_eq!(GroupBlock::decode(&bytes[..63], block().position), None);
@@ -99,7 +99,7 @@ fn golden_segment_header() {
 }
 
 #[test]
-fn a_segment_header_with_numbers_that_no_journal_reaches_is_none() {
+fn a_segment_header_with_out_of_range_numbers_is_rejected() {
     let sound = SegmentHeader { number: 1, segment_bytes: 1 << 20, first_group: 1, epoch: 0, start: EMPTY };
     let far = LogEnd { previous: Some(LogId::new(1, u64::MAX)), chain: 1 };
     for header in [
@@ -125,10 +125,10 @@ fn names_and_sizes() {
     assert_eq!([1, 64, 65].map(span), [64, 64, 128]);
     let geometry = Geometry { segment_bytes: 1 << 16 };
     assert_eq!(geometry.place(geometry.position(3, 0x4440)), (3, 0x4440));
-    assert_eq!(geometry.fresh_room(), (1 << 16) - 4096 - 64 - 64);
+    assert_eq!(geometry.fresh_capacity(), (1 << 16) - 4096 - 64 - 64);
 }
 
-/// What two groups, a cut and an attest leave in the first segment, by hand.
+/// Builds the expected bytes of two groups, a truncation and an attest by hand.
 #[test]
 fn a_small_journal_byte_by_byte() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -173,11 +173,11 @@ fn a_small_journal_byte_by_byte() {
     };
     // Two frames of 88 and 176 bytes, padded to 128 and 192.
     put(GroupKind::Append, 1, 0, 4096, 4480, 0, &frames[..2]);
-    // The second group, of one frame, was at 4480; the cut block stands over its block, the third group over its frame.
+    // The second group was at 4480. The truncation block overwrites its block, and the third group its frame.
     put(GroupKind::Cut, 3, 1, 4480, 4544, 2, &[]);
     put(GroupKind::Append, 4, 1, 4544, 4736, 2, &other);
     put(GroupKind::Attest, 5, 1, 4736, 4800, 3, &[]);
-    // The same once more, in the header.
+    // The copy in the segment header.
     let again = GroupBlock {
         kind: GroupKind::Attest,
         number: 5,

@@ -1,4 +1,4 @@
-//! The frame's bytes, and what is made of wrong ones.
+//! Encoding and parsing of frames.
 
 use bytes::Bytes;
 use calamus_disk::ids::{LogId, LogIndex};
@@ -15,7 +15,7 @@ fn decode(header: &[u8], payload: &[u8]) -> Result<Frame, FrameError> {
     FrameHeader::parse(header)?.with_payload(Bytes::copy_from_slice(payload))
 }
 
-/// Replicas of different versions must agree on every one of these.
+/// All versions of Calamus must produce exactly these bytes.
 #[test]
 fn golden_bytes() {
     let frame = sample();
@@ -36,12 +36,12 @@ fn golden_bytes() {
 }
 
 #[test]
-fn fields_come_back() {
+fn fields_round_trip() {
     for (kind, commit) in [(FrameKind::Blank, None), (FrameKind::Membership, Some(LogIndex(0)))] {
         let frame = Frame::encode(kind, LogId::new(7, 8), commit, 9, Payload::new(Bytes::new()));
         assert_eq!((frame.kind(), frame.commit(), frame.log_id()), (kind, commit, LogId::new(7, 8)));
         assert!(frame.follows(9) && !frame.follows(10));
-        assert_eq!(decode(frame.header(), b"").expect("it is one"), frame);
+        assert_eq!(decode(frame.header(), b"").expect("a valid frame"), frame);
     }
 }
 
@@ -69,7 +69,7 @@ fn a_flipped_bit_is_found() {
 }
 
 #[test]
-fn short_bytes_are_told_as_such() {
+fn short_input_is_reported_as_short() {
     let frame = sample();
     for length in 0..FRAME_HEADER_BYTES {
         let short = FrameHeader::parse(&frame.header()[..length]).expect_err("too short");
@@ -80,9 +80,9 @@ fn short_bytes_are_told_as_such() {
     assert_eq!(short, FrameError::Short { got: 10, needed: 22 });
 }
 
-/// A header whose checksum is right but whose fields are nonsense: made by a broken or hostile peer.
+/// A faulty or hostile peer can send invalid fields under a valid checksum.
 #[test]
-fn nonsense_under_a_right_checksum_is_refused() {
+fn invalid_fields_with_a_valid_checksum_are_rejected() {
     let with = |offset: usize, bytes: &[u8]| {
         let mut header = *sample().header();
         header[offset..offset + bytes.len()].copy_from_slice(bytes);
@@ -115,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn any_payload_comes_back(bytes in prop::collection::vec(any::<u8>(), 0..2000), term in 0_u64..1 << 62, chain in any::<u64>()) {
+    fn any_payload_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..2000), term in 0_u64..1 << 62, chain in any::<u64>()) {
         let id = LogId::new(term, term / 2);
         let frame = Frame::encode(FrameKind::Record, id, None, chain, Payload::new(Bytes::from(bytes.clone())));
         prop_assert_eq!(decode(frame.header(), &bytes), Ok(frame));

@@ -25,7 +25,7 @@ pub(super) fn small(mode: JournalMode) -> JournalOptions {
     }
 }
 
-/// Frames of these payload lengths behind the journal's last one, in `term`.
+/// Frames with these payload lengths that follow `start`, in `term`.
 pub(super) fn frames_after(start: LogEnd, term: u64, lengths: &[usize]) -> Vec<Frame> {
     let mut end = start;
     let one = |length: &usize| {
@@ -140,7 +140,7 @@ fn reads_are_bounded_but_give_at_least_one_frame() {
 }
 
 #[test]
-fn a_cut_holds_and_appends_go_on() {
+fn a_truncation_is_durable_and_appends_continue() {
     let folder = tempfile::tempdir().expect("a folder");
     let journal = create(folder.path());
     let mut frames = append(&journal, 1, &[3000; 60]);
@@ -165,17 +165,17 @@ fn a_cut_holds_and_appends_go_on() {
 }
 
 #[test]
-fn purge_gives_up_whole_segments_and_recycles_them() {
+fn purge_recycles_whole_segments() {
     let folder = tempfile::tempdir().expect("a folder");
     let journal = create(folder.path());
     let frames = append(&journal, 1, &[3000; 60]);
     assert_eq!(journal.purge(LogIndex(3)).expect("purge"), None);
-    let previous = journal.purge(LogIndex(45)).expect("purge").expect("something went");
+    let previous = journal.purge(LogIndex(45)).expect("purge").expect("a segment was purged");
     assert!(previous.index <= LogIndex(45) && previous.index > LogIndex(20), "{previous}");
     assert_eq!(journal.first_kept().previous, Some(previous));
     assert_eq!(journal.log_id(previous.index), Some(previous));
     assert_eq!(journal.log_id(LogIndex(previous.index.0 - 1)), None);
-    assert!(journal.read(LogIndex(0), LogIndex(9), 1).is_err(), "a purged frame is no frame");
+    assert!(journal.read(LogIndex(0), LogIndex(9), 1).is_err(), "a purged frame is unreadable");
     let kept = &frames[usize::try_from(previous.index.0).expect("small") + 1..];
     assert_eq!(all(&journal), kept);
     drop(journal);
@@ -229,7 +229,7 @@ fn the_end_is_attested_once_when_idle() {
 }
 
 #[test]
-fn a_frame_larger_than_a_group_goes_alone_and_one_larger_than_a_segment_is_refused() {
+fn a_frame_may_exceed_a_group_but_not_a_segment() {
     let folder = tempfile::tempdir().expect("a folder");
     let journal = create(folder.path());
     let frames = append(&journal, 1, &[100, 50_000, 100]);
@@ -243,7 +243,7 @@ fn a_frame_larger_than_a_group_goes_alone_and_one_larger_than_a_segment_is_refus
 
 #[test]
 #[should_panic(expected = "does not follow")]
-fn frames_that_do_not_follow_are_a_broken_invariant() {
+fn appending_frames_that_do_not_follow_panics() {
     let folder = tempfile::tempdir().expect("a folder");
     let journal = create(folder.path());
     let frames = frames_after(end_of(&journal), 1, &[1, 1]);
@@ -251,23 +251,23 @@ fn frames_that_do_not_follow_are_a_broken_invariant() {
 }
 
 #[test]
-fn the_rest_of_a_spare_is_allocated_when_somebody_waits_for_it() {
+fn the_rest_of_a_spare_is_allocated_when_the_writer_waits_for_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = calamus_disk::CountingDisk::new(Arc::new(RealDisk::new()));
     let path = folder.path().join("spare-1");
     let (length, asked) = (3 << 20, std::cell::Cell::new(0));
     let next = |_| {
         asked.set(asked.get() + 1);
-        if asked.get() == 1 { Zeroing::GoOn } else { Zeroing::AllocateTheRest }
+        if asked.get() == 1 { Zeroing::Continue } else { Zeroing::AllocateTheRest }
     };
-    assert!(make_zeroed(&disk, &path, length, &next).expect("made"));
+    assert!(make_zeroed(&disk, &path, length, &next).expect("created"));
     let counted = disk.snapshot().spare;
     assert_eq!((asked.get(), counted.writes, counted.bytes, counted.syncs), (2, 1, 1 << 20, 2));
     let file = disk.open(&path, OpenMode::Read).expect("open");
     let mut bytes = vec![1; usize::try_from(length).expect("short")];
     file.read_exact_at(&mut bytes, 0).expect("it has its length");
     assert!(bytes.iter().all(|byte| *byte == 0));
-    let space = std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(&path).expect("it is there")) * 512;
+    let space = std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(&path).expect("it exists")) * 512;
     assert!(space >= length, "{space} bytes of space");
     assert!(!make_zeroed(&disk, &path, length, &|_| Zeroing::Stop).expect("stopped"));
 }

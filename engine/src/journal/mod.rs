@@ -1,94 +1,110 @@
-//! The journal: one sequence of frames on disk, which is the Raft log.
+//! The journal: a sequence of frames on disk, which is also the Raft log.
 //!
-//! Order and durability promised here (the siblings keep it):
-//! - frames stand in log order; a frame's chain value covers the whole history before it;
-//! - `append` only queues: the frames can be read at once, from memory until they are written. A caller that would wait
-//!   for them anyway may write what is queued itself, unless somebody is at it;
-//! - what waits is written as one group, by one positioned write and one sync, and callbacks run in queue order, after
-//!   the sync;
-//! - a cut (`cut_after`) is durable before its callback runs, and no byte of what it cut ever comes back;
-//! - segments below the purge point are recycled, never anything above it;
-//! - a write for which the machine has no room waits until it has (`patience.rs`);
-//! - any other failed write, and each failed sync, stops the journal: everything that waits hears of it.
+//! # Contract
 //!
-//! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).
+//! - Frames are stored in log order. A frame's chain value covers the whole history before it.
+//! - [`Journal::append`] only queues. Queued frames are readable at once, from memory.
+//! - The writer stores all queued frames as one *group*, with one positioned write and one sync. Callbacks run after
+//!   the sync, in queue order.
+//! - A truncation ([`Journal::cut_after`]) is durable before its callback runs. Truncated frames never reappear.
+//! - Only segments below the purge point are recycled.
+//! - A write that fails for lack of space, file handles or memory is retried (see [`crate::space`]).
+//! - Any other failed write, and every failed sync, stops the journal. All pending callbacks receive the error.
 //!
-//! # What stands on disk
+//! Items that the crate root does not re-export are for tools and tests, and are [not stable](crate#what-is-stable).
 //!
-//! Segments of one size, `<number>.seg`, consecutive; each a header and groups ([`mod@format`], [`segment`]). A group is a
-//! block of 64 bytes ([`group`]) and its frames ([`frame`]). Blocks and frames start at multiples of 64 bytes, so a
-//! block lies within one sector and is there whole or not at all. (epoch, number) of blocks only ever grows. A block
-//! *attests* a position: everything before it was durable when the block was written. An *attest* block is written
-//! behind the last group when the journal is idle, without a sync, and once more in the segment's header; the next group
-//! is written over it. A *cut* block
-//! stands at the end of the last frame that stays, over whatever stood there, and raises the epoch.
+//! | file | job |
+//! | --- | --- |
+//! | `format` | the bytes of frames, group blocks and segment headers |
+//! | `handle` | [`Journal`], the interface |
+//! | `state` | the queue, the frame index and the cache, under one lock |
+//! | `writer` | drains the queue: writes, syncs, runs callbacks |
+//! | `spare` | prepares and recycles segment files |
+//! | `reader` | reads frames by index, and waits for new ones |
+//! | `open`, `walk` | create a journal, or find its end after a crash |
+//! | `scrub`, `rebuild` | find and repair damage in an open journal |
+//! | `survey` | read-only access for tools |
 //!
-//! # Where a journal ends
+//! An append passes through the first four.
 //!
-//! Opening walks from the first segment on. A group follows if its block stands where it says, has the current epoch,
-//! the next number and the next index, and if the headers behind it lead, frame by frame, to the chain value that it
-//! names for its last (or to a cut block on the way). A frame follows if its sums, index, term and chain value fit. A
-//! cut block with a higher epoch and number, which names the chain value of the frame before, follows anywhere a frame
-//! or a group could stand. A segment follows if its header has the
-//! next segment number, the next group number, the current epoch and the very log id and chain value walked to. If the
-//! next segment has not its length, or a header that is neither one nor zeros, the place before it is damage. Where
-//! nothing follows, at position p, the walk looks at all later places for a block that stands where it says, with
-//! epoch >= the current one, number > the current one, attesting more than p; and in the headers of these segments.
-//! If there is one, p is **damage**: nothing is written, `append` is refused until somebody cuts. Else p is the
-//! **end**: whatever follows is an unfinished group. If all its headers are there, the frames before the first bad
-//! payload stay (nobody was told of them, but they are what the leader sent); else nothing of it does. Then everything that stands between the place which the last block walked over
-//! attests and the end of the last frame is written again, and synced; and then a cut block is written at that end, and
-//! synced, always.
+//! # On disk
+//!
+//! The journal is a run of consecutively numbered segments of equal size. A segment is a header followed by groups. A
+//! group is a 64-byte block followed by its frames. A block lies within one sector, so it is written atomically. The
+//! pair (epoch, number) increases from block to block.
+//!
+//! Every block *attests* a position: everything before that position was durable when the block was written. Two kinds
+//! of block have no frames:
+//! - An *attest block* follows the last group when the journal is idle, with a copy in the segment header. It is not
+//!   synced, and the next group overwrites it.
+//! - A *truncation block* overwrites the bytes after the last retained frame, and raises the epoch.
+//!
+//! # Finding the end
+//!
+//! Opening walks the journal from its first segment, for as long as one of these rules holds:
+//!
+//! | next item | accepted if |
+//! | --- | --- |
+//! | group | its block has its own position, the current epoch, the next number and the next index; and its frame headers lead to the chain value in the block, or to a truncation block |
+//! | frame | its checksums, index, term and chain value match |
+//! | truncation block, in place of a group or frame | it has a higher epoch and number, and the chain value of the previous frame |
+//! | segment | its header has the next segment number, the next group number, the current epoch, and the log id and chain value reached so far |
+//!
+//! A next segment of the wrong length, or with a header that is neither valid nor zeros, is damage.
+//!
+//! When the walk stops at position `p`, it searches the rest of the journal, including segment headers, for a
+//! *witness*. A witness is a block that has its own position, at least the current epoch and a higher number, and that
+//! attests more than `p`.
+//! - With a witness, `p` is **damage**. Opening writes nothing, and appends are rejected until the caller truncates.
+//! - Without a witness, `p` is the **end**, and the rest is an unfinished group. If all its frame headers are intact,
+//!   the frames before the first bad payload are kept: they were never acknowledged, but the leader did send them.
+//!   Otherwise the whole group is discarded. Opening then rewrites and syncs everything from the last attested position
+//!   to the end. Finally it always writes and syncs a truncation block there.
 //!
 //! # Crash by crash
 //!
-//! - *While a group is written.* Any mixture of its sectors may be there. Its block attests only what was durable
-//!   before, and the next group is written after its sync: no block attests more than its start. Frames of it are kept
-//!   as above, or not; no callback of it has run.
-//! - *The same, over frames that were cut away.* Frames are the same bytes on every node, so no frame says which write of
-//!   this node's it is of; with the new block there and the new frames not, what stands behind it may be a frame that
-//!   was cut, of the right index, length and past. Its chain value is not the one that the block names: chain values
-//!   lead from one header to the next, so if the last is the one that was written, all before it are, and if not, none
-//!   of them need be. (A block has room for half of the value: one chance in four billion, in a case that is rare.)
-//! - *The same, in a fresh segment.* The spare got its name, durably, before; header and group are one write. Without
-//!   the header the segment does not follow and is recycled; with it and a torn group the walk ends at its start. In
-//!   both cases the end is in the segment before, the cut block is written there, and the header's epoch is too old
-//!   from then on.
-//! - *While an attest is written.* It is there or not. It is never needed to find the end, only to tell damage from an
-//!   unfinished group; and the group that is later written over it begins with a block that attests as much.
-//! - *While a cut block is written.* It is whole or absent. Absent: the cut has not happened, its callback has not
-//!   run, everything is as before (the bytes it goes over are still there, in one sector with their neighbours). Whole:
-//!   it has happened. Nothing is appended before it is durable.
-//! - *After a cut, before the segments behind it are recycled.* Their headers and blocks have a lower epoch: they
-//!   neither follow nor bear witness. Opening removes them. The same holds for stale bytes behind the cut in its own
-//!   segment, for ever: every later block there has at least the cut's epoch.
-//! - *The process ends, is started again, and the power goes later.* Opening reads from the page cache of the process
-//!   before it, so it reads what is not on disk, and reports it as durable. What was still dirty any sync would cover.
-//!   But after a sync that failed the kernel takes the pages for clean: they read as they were written, a sync of
-//!   another handle succeeds, and nothing ever writes them. Only one group can be in that state: the sync of the one
-//!   before it succeeded first, which is what its block attests. So that group is written again before the cut (with
-//!   the header of its segment, if it is the first there), and synced before the cut, whose block attests it: were it
-//!   one sync and that one failed, too, the next opening would read the cut block, and believe it.
-//! - *While opening.* What it writes again is what can be read there: on disk that is a group being written, as above.
-//!   Then it writes one block, the cut at the end: absent, and the next opening finds the same; whole, and the next
-//!   finds the same frames and cuts in the same place again, over it, with a higher epoch. So a group that was left
-//!   torn is never continued and its leftovers are never met again with a current epoch.
-//! - *While a segment is purged.* Segments go one by one, oldest first, each durably, so the numbers never have a gap.
-//!   A recycled file becomes a spare only when its new name is durable; its old blocks say other positions than where
-//!   they stand now, so they are no blocks any more.
-//! - *A power cut after a sync was reported.* Everything the callbacks promised stands before the attested position of
-//!   any later block; if it cannot be read, that is damage and is told as such. Only the very last group, before its
-//!   end is attested, cannot be told from an unfinished one; nor can a group of which a part was cut, if the cut's block
-//!   is the one to go bad (within a group no later block is looked for: what is there may be a payload).
+//! - *While writing a group.* Any subset of its sectors may be on disk. Its block attests only earlier groups, and the
+//!   next group starts after the sync, so no witness exists. Its frames are kept or discarded as above. None of its
+//!   callbacks has run.
+//! - *While writing a group over truncated frames.* If only the new block reaches the disk, it may be followed by a
+//!   truncated frame with the right index, length and history. Frames are identical on all nodes, so they cannot name
+//!   the local write they belong to. But the block names the chain value of its last frame, and if that matches, so do
+//!   all earlier frames. (The block stores 32 bits of it, so this rare case is missed once in four billion times.)
+//! - *While writing the first group of a segment.* The file already has its durable name, and header and group are one
+//!   write. Without the header, the segment is rejected and recycled. With the header and a torn group, the walk stops
+//!   at the start of the segment. Either way the truncation block goes into the previous segment, which makes the
+//!   header's epoch obsolete.
+//! - *While writing an attest block.* Finding the end does not need this block; it only distinguishes damage from an
+//!   unfinished group. The group that later overwrites it attests the same position.
+//! - *While writing a truncation block.* The write is atomic. If it is lost, the old bytes are intact and the callback
+//!   has not run. Nothing is appended before it is durable.
+//! - *After a truncation, before the later segments are recycled.* Their headers and blocks have a lower epoch, so they
+//!   are neither accepted nor witnesses. Opening removes these segments. Stale bytes in the truncated segment stay
+//!   invalid for the same reason.
+//! - *A restart, followed by a power cut.* Opening may read bytes that are only in the page cache. A sync would cover
+//!   dirty pages, but after a failed sync the kernel marks them clean and never writes them. Only the last group can be
+//!   affected, because its block attests that the previous sync succeeded. So opening rewrites that group, with the
+//!   segment header if it is the segment's first. It syncs the group *before* writing the truncation block that attests
+//!   it. If both shared a sync and that failed too, the next opening would trust the block.
+//! - *While opening.* The rewrite is the same as writing a group. If the truncation block is lost, the next opening
+//!   finds the same state. Otherwise it truncates at the same position again, with a higher epoch. So a torn group is
+//!   never continued, and its remains never have the current epoch.
+//! - *While purging.* Segments are removed one at a time, oldest first, each durably, so their numbers have no gap. A
+//!   recycled file becomes a spare once its new name is durable. Its old blocks are invalid because their positions no
+//!   longer match.
+//! - *After an acknowledged sync.* Any later block attests the acknowledged frames, so their loss is reported as
+//!   damage. Two cases look like an unfinished group instead: damage to the last group before it is attested, and
+//!   damage to a truncation block in the middle of a group. (The search for a witness skips the current group, whose
+//!   bytes may be payload.)
 //!
-//! A frame's payload could contain bytes that look like a block with this very position, epoch and number. The walk steps
-//! over payloads of frames that stay; but a cut shifts what is written behind it, so that the stale payload of a frame
-//! that was cut may stand where a block is looked for. Such bytes are not followed: an append must be followed by
-//! headers that continue the chain, and a cut must name half of the chain value before it, which no client knows. Nor
-//! can they take the epoch or the number to where they end: what is too far ahead is no block. They can bear false
-//! witness, if they stand behind the end, or in a group that was torn so that its own block is missing.
+//! # Payloads that look like blocks
 //!
-//! What an embedding program can set of the journal.
+//! A client can store bytes that look like a block with the right position, epoch and number. The walk skips the
+//! payloads of live frames, but the payload of a truncated frame may end up where a block is expected. The walk does
+//! not accept such a forgery: a group needs headers that continue the chain, and a truncation needs half of the
+//! previous chain value, which no client knows. A forgery cannot exhaust epochs or numbers either, because blocks that
+//! are too far ahead are ignored. It can be a false witness if it lies after the end, or in a torn group whose own
+//! block is missing.
 
 pub mod format;
 mod handle;
@@ -129,7 +145,10 @@ mod walk_test;
 
 use calamus_disk::FailPoints;
 
-pub use format::{CHAIN_START, LogEnd};
+pub use format::{
+    CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, LogEnd,
+    MAX_PAYLOAD_BYTES, Payload, frame_bytes,
+};
 pub use handle::Journal;
 pub(crate) use handle::Who;
 pub use open::Scan;
@@ -137,22 +156,26 @@ pub(crate) use reader::Waited;
 pub(crate) use scrub::BadPart;
 pub use state::{Done, InOrder, JournalStats};
 pub use survey::{FrameInfo, SegmentInfo, SpareInfo, Survey, frame_hash, frames, inspect, survey};
-pub use walk::Damage;
+pub use walk::JournalDamage;
 
 #[doc(hidden)]
 #[deprecated(note = "use `LogEnd`")]
 pub type LogStart = LogEnd;
 
-/// Who does the journal's work.
+#[doc(hidden)]
+#[deprecated(note = "use `JournalDamage`")]
+pub type Damage = JournalDamage;
+
+/// Which threads do the journal's work.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub enum JournalMode {
-    /// A thread of the journal, and one that prepares spares. Whoever waits for a sync
-    /// ([`Journal::sync`](super::Journal::sync)) writes all that waits, if the thread is not at it.
+    /// A writer thread, and a thread that prepares spare segments. A caller of [`Journal::sync`] drains the queue
+    /// itself if the writer thread is idle.
     #[default]
     Threaded,
-    /// The calling thread, before the call returns: for deterministic tests. The end is attested on closing only, or
-    /// by [`Journal::attest`](super::Journal::attest).
+    /// The calling thread, before the call returns. For deterministic tests. The end is attested only on closing and by
+    /// [`Journal::attest`].
     Inline,
 }
 
@@ -160,16 +183,14 @@ pub enum JournalMode {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct JournalOptions {
-    /// The size of a segment, in bytes; a multiple of 512, at least 64 KiB. Fixed when the journal is created; an
-    /// existing journal keeps its own.
+    /// The segment size: a multiple of 512, at least 64 KiB. An existing journal keeps the size it was created with.
     pub segment_bytes: u64,
-    /// A group is at most this long, in bytes, unless a single frame is longer.
+    /// The maximum size of a group. A larger frame is written alone.
     pub max_group_bytes: usize,
-    /// Newest frames kept in memory, in bytes. Frames that are not durable are kept whatever it says.
+    /// The size of the cache of recent frames. Frames that are not yet durable stay in memory regardless.
     pub cache_bytes: usize,
-    /// Who does the work.
+    /// Which threads do the work.
     pub mode: JournalMode,
-    /// The fail points that are set.
     pub(crate) fail_points: FailPoints,
 }
 

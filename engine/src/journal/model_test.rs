@@ -1,4 +1,4 @@
-//! Random lives of a journal against a plain list of frames, with power cuts at random operations.
+//! Compares random journal operations with a plain list of frames, with power cuts at random points.
 //!
 //! `CALAMUS_CASES=10000 cargo test -p calamus-engine --release --lib journal::model` is the long run. A failure prints
 //! the smallest case found and its seed.
@@ -6,7 +6,7 @@
 use calamus_disk::{CrashChoice, SimDisk};
 use proptest::prelude::*;
 
-use crate::journal::rig_test::{Op, Rig};
+use crate::journal::rig_test::{JournalRig, Op};
 
 fn length() -> impl Strategy<Value = usize> {
     prop_oneof![6 => 0..300_usize, 3 => 300..9000_usize, 1 => 9000..50_000_usize]
@@ -30,16 +30,16 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 #[derive(Clone, Debug)]
-struct Life {
+struct PowerCycle {
     ops: Vec<Op>,
-    /// Where in the operations of the disk the power goes, from 0 to 1.
+    /// When the power fails, as a fraction of the disk operations.
     until: f64,
     left: Option<u64>,
 }
 
-fn life() -> impl Strategy<Value = Life> {
+fn cycle() -> impl Strategy<Value = PowerCycle> {
     (prop::collection::vec(op(), 1..16), 0.0..1.2_f64, prop::option::of(any::<u64>()))
-        .prop_map(|(ops, until, left)| Life { ops, until, left })
+        .prop_map(|(ops, until, left)| PowerCycle { ops, until, left })
 }
 
 fn cases() -> u32 {
@@ -50,13 +50,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_journal_is_a_list_of_frames(lives in prop::collection::vec(life(), 1..4), seed in any::<u64>()) {
-        let mut rig = Rig::create(SimDisk::new(seed));
-        for life in lives {
-            // About three operations of the disk for each of the journal.
-            rig.disk.crash_after((life.until * 4.0 * life.ops.len() as f64) as u64);
-            rig.run(&life.ops);
-            let choice = life.left.map_or(CrashChoice::KeepAll, CrashChoice::Seeded);
+    fn a_journal_is_a_list_of_frames(cycles in prop::collection::vec(cycle(), 1..4), seed in any::<u64>()) {
+        let mut rig = JournalRig::create(SimDisk::new(seed));
+        for cycle in cycles {
+            // A journal operation takes about three disk operations.
+            rig.disk.crash_after((cycle.until * 4.0 * cycle.ops.len() as f64) as u64);
+            rig.run(&cycle.ops);
+            let choice = cycle.left.map_or(CrashChoice::KeepAll, CrashChoice::Seeded);
             rig = rig.crash(choice).expect("it was created undisturbed");
         }
     }

@@ -1,11 +1,9 @@
-//! Opening a journal: walk everything, decide where it ends, make the end durable.
+//! Creates a journal, or opens one: finds its end and makes that end durable.
 //!
-//! Unless there is damage, opening writes the last group again, in case that no sync has written it or ever will, and
-//! syncs it; then it writes a cut block at the end and syncs that. With the first, every frame found is durable; with
-//! the second, nothing behind the end can ever be taken for a continuation. With damage nothing is written: the frames
-//! before it can be read, nothing can be appended until someone cuts.
+//! Opening rewrites and syncs the last group, so that every frame found is durable even after a failed sync. It then
+//! writes and syncs a truncation block, which invalidates all bytes after the end. If it finds damage, it does neither.
 
-use std::io::IoSlice;
+use std::io::{ErrorKind, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,101 +11,128 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
-use crate::journal::JournalOptions;
-use crate::journal::format::{LogEnd, segment_path};
-use crate::journal::state::{CutTarget, Entry, Index, Segment};
-use crate::journal::walk::{Damage, Walker};
-use crate::journal::writer::Writer;
+use crate::journal::format::{
+    FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader, is_segment_size,
+    segment_number, segment_path, spare_path,
+};
+use crate::journal::spare::{self, Zeroing, make_zeroed};
+use crate::journal::state::{Index, IndexEntry, JournalState, Segment, TruncationPoint};
+use crate::journal::walk::{JournalDamage, Walker};
+use crate::journal::writer::SegmentWriter;
+use crate::journal::{Journal, JournalOptions};
 
 /// What opening a journal found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scan {
-    /// The frame before the first one.
+    /// The end of the log before the first frame.
     pub first: LogEnd,
-    /// The last frame, or `first` if there is none.
+    /// The end of the log after the last frame.
     pub last: LogEnd,
-    /// How many frames there are.
+    /// The number of frames.
     pub frames: u64,
-    /// The highest commit index in any frame's header: that much was committed for certain.
+    /// The highest commit index in any frame header. Frames up to it are certainly committed.
     pub highest_commit: Option<LogIndex>,
-    /// Bytes that were durable once and are not what was written. The journal ends before them until a cut.
-    pub damage: Option<Damage>,
-    /// Bytes of an unfinished group that were cut, as far as its block could be read.
+    /// The damage at which the journal ends, if any.
+    pub damage: Option<JournalDamage>,
+    /// The size of the unfinished group that was discarded, if its block was readable.
     pub cut_bytes: u64,
     /// Where the last frame ends.
     pub end: JournalPosition,
 }
 
-/// What becomes a journal.
-pub(super) struct Opened {
-    pub scan: Scan,
-    /// How many syncs it took.
-    pub syncs: u64,
-    pub index: Index,
-    pub segments: std::collections::VecDeque<Segment>,
-    pub writer: Writer,
-    /// Segment files that belong to no kept frame, ascending.
-    pub strays: Vec<u64>,
+impl Journal {
+    /// Durably creates a journal whose first frame will follow `start`. Creates `directory` if necessary.
+    ///
+    /// # Errors
+    /// I/O errors, `InvalidInput` for a bad segment size, and `AlreadyExists` if the directory has segments.
+    pub fn create(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        start: LogEnd,
+        options: JournalOptions,
+    ) -> Result<Self, StorageError> {
+        let segment_bytes = options.segment_bytes;
+        let reject = |kind, what: String| Err(StorageError::with_kind(directory, "create journal", kind, what));
+        if !is_segment_size(segment_bytes) {
+            let what = format!("invalid segment size {segment_bytes}: use a multiple of 512 from {MIN_SEGMENT_BYTES}");
+            return reject(ErrorKind::InvalidInput, what);
+        }
+        calamus_disk::create_dir_durable(&*disk, directory)?;
+        if disk.list_dir(directory)?.iter().any(|name| segment_number(name).is_some()) {
+            return reject(ErrorKind::AlreadyExists, "a journal already exists".into());
+        }
+        let temporary = spare_path(directory, 0);
+        make_zeroed(&*disk, &temporary, segment_bytes, &|_| Zeroing::Continue)?;
+        let header = SegmentHeader { number: FIRST_SEGMENT, segment_bytes, first_group: 1, epoch: 0, start };
+        let file = disk.open(&temporary, OpenMode::Write)?;
+        file.write_at(&[IoSlice::new(&header.encode()[..])], 0)?;
+        file.sync_data()?;
+        let path = segment_path(directory, FIRST_SEGMENT);
+        disk.rename(&temporary, &path)?;
+        disk.sync_dir(directory)?;
+
+        let end = TruncationPoint { segment: FIRST_SEGMENT, offset: SEGMENT_HEADER_BYTES, last: start };
+        let writer = SegmentWriter::open(&*disk, directory, Geometry { segment_bytes }, &end)?;
+        let segment = Segment { number: FIRST_SEGMENT, start, file: disk.open(&path, OpenMode::Read)? };
+        let state = JournalState::new(writer.geometry, Index::new(start), [segment].into(), options.cache_bytes);
+        Self::start(disk, directory, options, state, writer)
+    }
+
+    /// Opens the journal in `directory`: verifies every frame, finds the end and makes it durable (see [`super`]).
+    ///
+    /// A damaged journal opens too, with [`Scan::damage`] set. The frames before the damage are readable, but appends
+    /// are rejected until [`Self::cut_after`] discards the rest.
+    ///
+    /// # Errors
+    /// I/O errors, or a bad header in the first segment.
+    pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: JournalOptions) -> Result<(Self, Scan), StorageError> {
+        let mut walker = Walker::new(disk.clone(), directory)?;
+        let (scan, index) = scan(&mut walker)?;
+        let (geometry, (segment, offset)) = (walker.geometry, walker.tail);
+        let end = TruncationPoint { segment, offset, last: scan.last };
+        let mut writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
+        (writer.number, writer.epoch, writer.must_truncate) = (walker.ending().number, walker.ending().epoch, true);
+
+        // A segment whose first group is torn holds no frame, so the journal ends in the previous segment.
+        walker.segments.retain(|kept| kept.number <= segment);
+        let mut strays: Vec<u64> = walker.numbers.into_iter().filter(|number| *number > segment).collect();
+        let mut state = JournalState::new(geometry, index, walker.segments, options.cache_bytes);
+        if let Some(damage) = &scan.damage {
+            state.damaged = Some(damage.error());
+            state.strays = std::mem::take(&mut strays);
+        } else {
+            if scan.end > walker.attested {
+                // A group that attests another segment is the first in its own, so the header is rewritten too.
+                let (attested_segment, attested) = geometry.place(walker.attested);
+                rewrite(&*writer.file, if attested_segment == segment { attested } else { 0 }, offset)?;
+                state.stats.syncs += 1;
+            }
+            writer.truncate(&*disk, directory, &end, &JournalOptions::default())?;
+            state.stats.syncs += 1;
+            state.stats.cuts += 1;
+        }
+        state.spares = spare::tidy(&*disk, directory, geometry, &strays)?;
+        state.end_offset = writer.offset;
+        Ok((Self::start(disk, directory, options, state, writer)?, scan))
+    }
 }
 
-/// Walks the journal in `directory` and makes its end durable.
-pub(super) fn open(disk: &Arc<dyn Disk>, directory: &Path) -> Result<Opened, StorageError> {
-    let mut walker = Walker::new(disk.clone(), directory)?;
+/// Walks to the end of the journal and indexes its frames.
+fn scan(walker: &mut Walker) -> Result<(Scan, Index), StorageError> {
     let first = walker.last;
-    let mut index = Index::new(first);
-    let mut highest_commit = None;
-    let mut frames = 0;
+    let (mut index, mut highest_commit, mut frames) = (Index::new(first), None, 0);
     while let Some((frame, position)) = walker.next_frame()? {
-        let bytes = u32::try_from(frame.frame_bytes()).expect("frames are bounded");
-        index.push(frame.log_id(), Entry { position, chain: frame.chain(), bytes });
+        index.push(frame.log_id(), IndexEntry::of(&frame, position));
         highest_commit = highest_commit.max(frame.commit());
         frames += 1;
     }
-    let ending = walker.ending().clone();
-    let (segment, offset) = walker.tail;
-    let geometry = walker.geometry;
-    let scan = Scan {
-        first,
-        last: walker.last,
-        frames,
-        highest_commit,
-        damage: ending.damage,
-        cut_bytes: ending.unfinished_bytes,
-        end: geometry.position(segment, offset),
-    };
-    // A segment whose first group never became whole holds nothing: the end is in the one before.
-    walker.segments.retain(|kept| kept.number <= segment);
-    let strays: Vec<u64> = walker.numbers.iter().copied().filter(|number| *number > segment).collect();
-    let mut writer = Writer {
-        geometry,
-        segment,
-        file: disk.open(&segment_path(directory, segment), OpenMode::WriteBlocks)?,
-        offset,
-        number: ending.number,
-        epoch: ending.epoch,
-        attested: scan.end,
-        last: scan.last,
-        must_cut: true,
-        tail: None,
-        patience: Arc::default(),
-    };
-    let mut syncs = 0;
-    if scan.damage.is_none() {
-        if scan.end > walker.attested {
-            // A group that attests the end of another segment is its own segment's first: the header goes with it.
-            let (attested_segment, attested) = geometry.place(walker.attested);
-            write_again(&*writer.file, if attested_segment == segment { attested } else { 0 }, offset)?;
-            syncs += 1;
-        }
-        let target = CutTarget { segment, offset, last: scan.last };
-        writer.cut(&**disk, directory, &target, &JournalOptions::default())?;
-        syncs += 1;
-    }
-    Ok(Opened { scan, syncs, index, segments: walker.segments, writer, strays })
+    let (damage, cut_bytes) = (walker.ending().damage.clone(), walker.ending().unfinished_bytes);
+    let end = walker.geometry.position(walker.tail.0, walker.tail.1);
+    Ok((Scan { first, last: walker.last, frames, highest_commit, damage, cut_bytes, end }, index))
 }
 
-/// Writes bytes of a file over themselves and syncs them: durable, whatever became of earlier syncs.
-fn write_again(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), StorageError> {
+/// Rewrites a range with its own bytes and syncs it. This makes it durable even if an earlier sync failed.
+fn rewrite(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), StorageError> {
     const PIECE_BYTES: u64 = 1 << 20;
     for start in (from..to).step_by(PIECE_BYTES as usize) {
         let mut bytes = vec![0; usize::try_from(PIECE_BYTES.min(to - start)).expect("a piece fits memory")];

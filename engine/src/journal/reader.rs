@@ -1,17 +1,11 @@
-//! Reads frames by index: the newest from memory, older ones from disk, verified against the index.
+//! Reads frames by index, and waits for new frames.
 //!
-//! The lock is not held while the disk is read. Meanwhile the segment may be purged or cut and its file recycled; the
-//! bytes then do not match, and the look-up is made again. Bytes that do not match although the frame still stands
-//! there are damage, and so are bytes that the disk cannot read.
+//! Recent frames come from the cache. Older frames come from disk and are verified against the index. The lock is
+//! released during I/O, so the segment may be purged or truncated concurrently. A mismatch or read error is therefore
+//! damage only if the index still has the same frame; otherwise the lookup is retried.
 //!
-//! Waiting for frames that stay: committed, as whoever applies says, and durable here.
-//!
-//! ```text
-//! followed  <=  min(committed, durable)
-//! ```
-//!
-//! No frame up to there is ever cut, and no power cut takes it. Whoever waits is woken when either moves, when the journal
-//! ends, and when another journal takes its place; all of it happens under the state's lock, so no wake-up is missed.
+//! A tail waits for frames that are *final*: committed, and durable on this node. Neither truncation nor a power cut
+//! can remove those. Every condition that ends the wait changes under the state lock, so no wake-up is lost.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,32 +17,30 @@ use calamus_disk::{BLOCK_BYTES, DiskFile};
 
 use crate::journal::Journal;
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameHeader, span};
-use crate::journal::state::{Entry, State};
+use crate::journal::state::{IndexEntry, JournalState};
 use crate::journal::writer::Shared;
 
-/// At most this much is read from disk at once, in bytes, unless one frame is larger.
+/// The most bytes to read from disk at once, unless a single frame is larger.
 const RUN_BYTES: u64 = 4 << 20;
-/// A run from this length on is read past the page cache, in calls of so many bytes. Segments are written past it, so they are
-/// not there; and whoever reads megabytes of them goes on to the next ones, once: a backup, a follower far behind. Through
-/// the cache the kernel would read up to 8 MiB ahead at once, and the sync of a commit would wait until the disk has done
-/// that.
+/// Runs of at least this size bypass the page cache, in calls of this size. Segments are written with direct I/O, and
+/// bulk readers (backups, lagging followers) read them only once. The kernel's read-ahead of up to 8 MiB would delay
+/// the sync of a commit.
 const CALL_BYTES: usize = 256 << 10;
 
-/// Frames that stand one behind the other in one segment.
-struct Run {
+/// Consecutive frames in one segment.
+struct ReadRun {
     file: Arc<dyn DiskFile>,
     segment: u64,
     offset: u64,
-    frames: Vec<(LogId, Entry)>,
+    frames: Vec<(LogId, IndexEntry)>,
 }
 
 enum Next {
     Frames(Vec<Frame>),
-    Run(Run),
-    End,
+    Run(ReadRun),
 }
 
-/// Frames from `from` on, below `until`, up to `max_bytes` (but at least one).
+/// See [`Journal::read`].
 pub(super) fn read(
     shared: &Shared,
     from: LogIndex,
@@ -61,14 +53,11 @@ pub(super) fn read(
     while next < until && (frames.is_empty() || left > 0) {
         let looked_up = look_up(&shared.state.lock(), shared, next, until, left, frames.is_empty())?;
         let found = match looked_up {
-            Next::End => break,
             Next::Frames(found) => found,
             Next::Run(run) => match read_run(&run)? {
                 Ok(found) => found,
-                Err((id, offset, what)) => {
-                    let wanted = run.frames.iter().find(|(candidate, _)| *candidate == id).map(|(_, entry)| *entry);
-                    let state = shared.state.lock();
-                    if state.index.log_id(id.index) == Some(id) && state.index.get(id.index) == wanted {
+                Err(((id, entry), offset, what)) => {
+                    if shared.state.lock().index.still_has((id, entry)) {
                         let file = run.file.path().to_path_buf();
                         return Err(StorageError::DamagedFrame { file, offset, log_id: id, what });
                     }
@@ -82,12 +71,8 @@ pub(super) fn read(
         let Some(last) = found.last() else { break };
         next = last.log_id().index.next();
         left = left.saturating_sub(found.iter().map(Frame::frame_bytes).sum());
-        // A cut may have come in between: what follows must still continue what was read before it.
-        let continues = match (frames.last(), found.first()) {
-            (Some(before), Some(after)) => after.follows(before.chain()),
-            _ => true,
-        };
-        if !continues {
+        // After a concurrent truncation, the new frames may belong to another history.
+        if frames.last().is_some_and(|before| !found[0].follows(before.chain())) {
             break;
         }
         frames.extend(found);
@@ -96,7 +81,7 @@ pub(super) fn read(
 }
 
 fn look_up(
-    state: &State,
+    state: &JournalState,
     shared: &Shared,
     from: LogIndex,
     until: LogIndex,
@@ -105,12 +90,11 @@ fn look_up(
 ) -> Result<Next, StorageError> {
     let until = until.min(state.index.next_index());
     if from >= until {
-        return Ok(Next::End);
+        return Ok(Next::Frames(Vec::new()));
     }
     if from < state.index.first_index() {
         let what = format!("frame {from} is purged, the first kept one is {}", state.index.first_index());
-        let error = std::io::Error::new(std::io::ErrorKind::NotFound, what);
-        return Err(StorageError::io(&shared.directory, 0, "read", &error));
+        return Err(StorageError::with_kind(&shared.directory, "read", std::io::ErrorKind::NotFound, what));
     }
     let mut taken = 0;
     let mut fits = |bytes: usize| {
@@ -120,50 +104,40 @@ fn look_up(
     };
     if state.cache.first_index().is_some_and(|first| first <= from) {
         let cached = (from.0..until.0).map_while(|index| state.cache.get(LogIndex(index)));
-        let frames: Vec<Frame> = cached.take_while(|frame| fits(frame.frame_bytes())).cloned().collect();
-        return Ok(if frames.is_empty() { Next::End } else { Next::Frames(frames) });
+        return Ok(Next::Frames(cached.take_while(|frame| fits(frame.frame_bytes())).cloned().collect()));
     }
     let until = state.cache.first_index().map_or(until, |first| until.min(first));
-    let mut run: Option<Run> = None;
+    let entry_at = |index| state.index.get(index).expect("below the end of the index");
+    let (segment, offset) = state.geometry.place(entry_at(from).position);
+    let kept = state.segments.iter().find(|kept| kept.number == segment).expect("a written frame has a segment");
+    let mut run = ReadRun { file: kept.file.clone(), segment, offset, frames: Vec::new() };
     let mut end = 0;
     for index in (from.0..until.0).map(LogIndex) {
-        let entry = state.index.get(index).expect("below the end of the index");
-        let id = state.index.log_id(index).expect("below the end of the index");
+        let entry = entry_at(index);
         let (segment, offset) = state.geometry.place(entry.position);
-        let run = match &mut run {
-            Some(run) => {
-                if segment != run.segment || offset + span(entry.bytes as usize) - run.offset > RUN_BYTES {
-                    break;
-                }
-                run
-            }
-            none => {
-                let kept = state.segments.iter().find(|kept| kept.number == segment);
-                let file = kept.expect("a written frame stands in a kept segment").file.clone();
-                none.insert(Run { file, segment, offset, frames: Vec::new() })
-            }
-        };
-        if !fits(entry.bytes as usize) {
+        let too_far = segment != run.segment || offset + span(entry.bytes as usize) - run.offset > RUN_BYTES;
+        if (index > from && too_far) || !fits(entry.bytes as usize) {
             break;
         }
-        assert!(offset >= end, "frames stand in log order");
+        assert!(offset >= end, "frames are stored in log order");
         end = offset + u64::from(entry.bytes);
-        run.frames.push((id, entry));
+        run.frames.push((state.index.log_id(index).expect("below the end of the index"), entry));
     }
-    Ok(run.filter(|run| !run.frames.is_empty()).map_or(Next::End, Next::Run))
+    Ok(if run.frames.is_empty() { Next::Frames(Vec::new()) } else { Next::Run(run) })
 }
 
-type Mismatch = (LogId, u64, String);
+/// A frame that failed verification, its segment offset, and the reason.
+type Mismatch = ((LogId, IndexEntry), u64, String);
 
-/// Reads a run and verifies it. The inner error names the first frame that is not what the index says.
-fn read_run(run: &Run) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
+/// Reads and verifies a run. The inner error is the first frame that does not match the index.
+fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
     let first = run.frames.first().expect("a run has frames").1.position.0;
     let (_, last) = run.frames.last().expect("a run has frames");
     let length = last.position.0 - first + u64::from(last.bytes);
     let buffer = match read_bytes(&*run.file, run.offset, usize::try_from(length).expect("a run fits memory")) {
         Err(error) if error.is_unreadable() => {
             return match run.frames[..] {
-                [(id, _)] => Ok(Err((id, run.offset, error.to_string()))),
+                [frame] => Ok(Err((frame, run.offset, error.to_string()))),
                 _ => read_singly(run, first),
             };
         }
@@ -176,18 +150,18 @@ fn read_run(run: &Run) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
         let bytes = buffer.slice(from..buffer.len().min(from + entry.bytes as usize));
         match decode(&bytes, *id, entry) {
             Ok(frame) => frames.push(frame),
-            Err(what) => return Ok(Err((*id, run.offset + at, what))),
+            Err(what) => return Ok(Err(((*id, *entry), run.offset + at, what))),
         }
     }
     Ok(Ok(frames))
 }
 
 /// Reads a run frame by frame, to find the one that the disk cannot read. `first` is the position of its first frame.
-fn read_singly(run: &Run, first: u64) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
+fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
     let mut frames = Vec::with_capacity(run.frames.len());
     for &(id, entry) in &run.frames {
         let offset = run.offset + (entry.position.0 - first);
-        match read_run(&Run { file: run.file.clone(), segment: run.segment, offset, frames: vec![(id, entry)] })? {
+        match read_run(&ReadRun { file: run.file.clone(), segment: run.segment, offset, frames: vec![(id, entry)] })? {
             Ok(frame) => frames.extend(frame),
             mismatch => return Ok(mismatch),
         }
@@ -218,65 +192,65 @@ fn read_bytes(file: &dyn DiskFile, offset: u64, length: usize) -> Result<Bytes, 
     Ok(Bytes::from(buffer).slice(before.min(read)..))
 }
 
-fn decode(bytes: &Bytes, id: LogId, entry: &Entry) -> Result<Frame, String> {
+/// Decodes a frame and verifies it against its index entry.
+pub(super) fn decode(bytes: &Bytes, id: LogId, entry: &IndexEntry) -> Result<Frame, String> {
     let header = FrameHeader::parse(bytes).map_err(|error| error.to_string())?;
     if header.log_id != id || header.chain != entry.chain || header.frame_bytes() != bytes.len() {
-        return Err(format!("frame {} stands where frame {id} should", header.log_id));
+        return Err(format!("found frame {} instead of frame {id}", header.log_id));
     }
     let payload = bytes.slice(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.payload_bytes());
     header.with_payload(payload).map_err(|error| error.to_string())
 }
 
-/// What somebody waited for.
+/// The outcome of [`Journal::wait_for`].
 pub(crate) enum Waited {
-    /// Frames up to this one stay, of those asked for at least the first.
+    /// Frames up to this index are committed and durable.
     UpTo(LogIndex),
-    /// Time is up.
     TimedOut,
-    /// The waiting was called off.
+    /// The caller cancelled the wait.
     CalledOff,
     /// Another journal is in use now.
     Replaced,
-    /// No more frames come: it was closed, or has failed.
+    /// The journal was closed or has failed.
     Ended(Option<StorageError>),
 }
 
 impl Journal {
-    /// Notes that frames up to `index` are committed.
+    /// Records that frames up to `index` are committed.
     pub(crate) fn note_committed(&self, index: LogIndex) {
         let shared = self.shared();
         let mut state = shared.state.lock();
         state.committed = state.committed.max(Some(index));
-        if state.followers > 0 {
+        if state.waiting_tails > 0 {
             shared.progress.notify_all();
         }
     }
 
-    /// Notes that another journal has taken this one's place.
+    /// Records that another journal has replaced this one.
     pub(crate) fn note_replaced(&self) {
         self.shared().state.lock().replaced = true;
         self.wake_followers();
     }
 
-    /// Makes whoever waits look again.
+    /// Wakes all threads in [`Self::wait_for`].
     pub(crate) fn wake_followers(&self) {
-        // Whoever has looked and does not wait yet has the lock.
+        // A waiter holds the lock between checking and sleeping.
         let _state = self.shared().state.lock();
         self.shared().progress.notify_all();
     }
 
-    /// Waits until the frame at `next` stays.
-    pub(crate) fn wait_for(&self, next: LogIndex, deadline: Option<Instant>, called_off: impl Fn() -> bool) -> Waited {
+    /// Waits until the frame at `next` is committed and durable.
+    pub(crate) fn wait_for(&self, next: LogIndex, deadline: Option<Instant>, cancelled: impl Fn() -> bool) -> Waited {
         let shared = self.shared();
         let mut state = shared.state.lock();
         loop {
-            if called_off() {
+            if cancelled() {
                 return Waited::CalledOff;
             }
             if state.replaced {
                 return Waited::Replaced;
             }
-            if let Some(end) = stays(&state).filter(|end| *end >= next) {
+            if let Some(end) = last_final(&state).filter(|end| *end >= next) {
                 return Waited::UpTo(end);
             }
             if let Some(error) = &state.poisoned {
@@ -285,7 +259,7 @@ impl Journal {
             if state.closing && !state.is_busy() {
                 return Waited::Ended(None);
             }
-            state.followers += 1;
+            state.waiting_tails += 1;
             let timed_out = match deadline {
                 Some(deadline) => shared.progress.wait_until(&mut state, deadline).timed_out(),
                 None => {
@@ -293,16 +267,15 @@ impl Journal {
                     false
                 }
             };
-            state.followers -= 1;
-            if timed_out && stays(&state).is_none_or(|end| end < next) {
+            state.waiting_tails -= 1;
+            if timed_out && last_final(&state).is_none_or(|end| end < next) {
                 return Waited::TimedOut;
             }
         }
     }
 }
 
-/// The last frame that stays.
-fn stays(state: &State) -> Option<LogIndex> {
+fn last_final(state: &JournalState) -> Option<LogIndex> {
     state.committed.min(state.durable.map(|durable| durable.index))
 }
 
@@ -315,13 +288,13 @@ mod tests {
     use calamus_disk::{Disk, OpenMode, RealDisk, SimDisk};
 
     #[test]
-    fn long_runs_are_read_as_short_ones_are() {
+    fn direct_and_cached_reads_return_the_same_bytes() {
         let folder = tempfile::tempdir().expect("a folder");
         let real: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let simulated: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let expected: Vec<u8> = (0..3 * CALL_BYTES + 1_234).map(|at| (at % 251) as u8).collect();
         for (disk, path) in [(real, folder.path().join("file")), (simulated, Path::new("/file").to_path_buf())] {
-            let file = disk.open(&path, OpenMode::CreateNew).expect("made");
+            let file = disk.open(&path, OpenMode::CreateNew).expect("created");
             file.write_at(&[IoSlice::new(&expected)], 0).expect("written");
             for offset in [0, 8, 4_095, 4_096, 4_104, CALL_BYTES - 8, CALL_BYTES, 2 * CALL_BYTES + 16] {
                 for length in [8, CALL_BYTES - 1, CALL_BYTES, CALL_BYTES + 8, 2 * CALL_BYTES, 4 * CALL_BYTES] {
@@ -330,8 +303,8 @@ mod tests {
                     assert!(found == expected[offset..end], "{length} bytes from {offset}");
                 }
             }
-            let behind = read_bytes(&*file, 1 << 30, CALL_BYTES).expect("readable");
-            assert!(behind.is_empty(), "behind the end");
+            let beyond = read_bytes(&*file, 1 << 30, CALL_BYTES).expect("readable");
+            assert!(beyond.is_empty(), "beyond the end");
         }
     }
 }

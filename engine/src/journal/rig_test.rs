@@ -1,8 +1,8 @@
-//! A journal on a simulated disk beside the plain list of frames it should be, through power cuts.
+//! Runs a journal on a simulated disk and checks it against a plain list of frames, across power cuts.
 //!
-//! Every change that is asked for gives a next *state*, a list of all frames from index 0 on (the purged ones
-//! included). Callbacks must run in order; they move `acked`. After a power cut the journal must be explained by the
-//! states from the acked one to the last one asked for: a prefix of one of them, and no shorter than the shortest.
+//! Each requested change produces a new *state*: the list of all frames, including purged ones. Callbacks must run in
+//! order, and advance `acked`. After a power cut, the candidates are the states from `acked` on. The journal must be a
+//! prefix of a candidate, and no shorter than the shortest candidate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::journal::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan};
 
 const DIRECTORY: &str = "/db/journal";
 
-/// What is asked of the journal.
+/// An operation on the journal.
 #[derive(Clone, Debug)]
 pub(super) enum Op {
     /// Frames of these payload lengths.
@@ -28,25 +28,25 @@ pub(super) enum Op {
     /// Purges all but this many of the newest frames.
     Purge(usize),
     Attest,
-    /// Appends and cuts that wait together.
+    /// Appends and truncations that are queued together.
     Together(Vec<Op>),
     /// Closes and opens again.
     Reopen,
 }
 
-pub(super) struct Rig {
+pub(super) struct JournalRig {
     pub disk: SimDisk,
     journal: Option<Journal>,
     states: Vec<Vec<Frame>>,
     acked: Arc<AtomicUsize>,
     term: u64,
-    /// Whether the last change asked for alone was a cut.
+    /// Whether the last request was a single truncation.
     single_cut: bool,
-    /// No frame up to here may be missing at the front.
+    /// Only frames up to this index may have been purged.
     purged_upto: Option<LogIndex>,
 }
 
-enum Ask {
+enum Request {
     Append(Vec<Frame>, Done),
     Cut(Option<LogId>, Done),
 }
@@ -63,8 +63,8 @@ fn disk_of(disk: &SimDisk) -> Arc<dyn Disk> {
     Arc::new(disk.clone())
 }
 
-impl Rig {
-    /// A new journal. With a disk whose power goes away meanwhile it may not come to be.
+impl JournalRig {
+    /// Creates a journal, unless the power fails first.
     pub fn create(disk: SimDisk) -> Self {
         let journal = Journal::create(disk_of(&disk), Path::new(DIRECTORY), EMPTY, options()).ok();
         Self::with(disk, journal, Vec::new(), 1)
@@ -79,7 +79,7 @@ impl Rig {
         self.states.last().expect("never empty")
     }
 
-    /// Runs all; false when the disk is gone.
+    /// Runs all operations. Returns `false` if the power has failed.
     pub fn run(&mut self, ops: &[Op]) -> bool {
         ops.iter().all(|op| self.step(op).is_ok())
     }
@@ -95,19 +95,19 @@ impl Rig {
         })
     }
 
-    fn prepare(&mut self, op: &Op, first_kept: LogIndex) -> Ask {
+    fn prepare(&mut self, op: &Op, first_kept: LogIndex) -> Request {
         match op {
             Op::Append(lengths) => {
                 let frames = frames_after(end_of(self.newest()), self.term, lengths);
                 self.states.push([self.newest(), &frames].concat());
-                Ask::Append(frames, self.done())
+                Request::Append(frames, self.done())
             }
             Op::Cut(back) => {
                 self.term += 1;
                 let first_kept = usize::try_from(first_kept.0).expect("small");
                 let left = self.newest().len().saturating_sub(*back).max(first_kept);
                 self.states.push(self.newest()[..left].to_vec());
-                Ask::Cut(end_of(self.newest()).previous, self.done())
+                Request::Cut(end_of(self.newest()).previous, self.done())
             }
             other => panic!("{other:?} cannot wait together with others"),
         }
@@ -122,9 +122,9 @@ impl Rig {
         match op {
             Op::Append(_) | Op::Cut(_) => ask(&journal, self.prepare(op, first_kept))?,
             Op::Together(ops) => {
-                let asks: Vec<Ask> = ops.iter().map(|op| self.prepare(op, first_kept)).collect();
+                let asks: Vec<Request> = ops.iter().map(|op| self.prepare(op, first_kept)).collect();
                 let inner = journal.clone();
-                // Asked from within a job, they all wait until it is done.
+                // Requests from inside a job stay queued until the job ends.
                 let job = Box::new(move || asks.into_iter().try_for_each(|one| ask(&inner, one)));
                 journal.run_in_order(job, Box::new(drop))?;
             }
@@ -154,11 +154,11 @@ impl Rig {
         self.check_content()
     }
 
-    /// The journal, read to its end, is the newest state without what is purged.
+    /// Checks that the journal equals the newest state, minus purged frames.
     fn check_content(&self) -> Result<(), StorageError> {
         let journal = self.journal.as_ref().expect("open");
         let first = usize::try_from(journal.first_kept().next_index().0).expect("small");
-        assert!(first == 0 || Some(LogIndex(first as u64 - 1)) <= self.purged_upto, "no frame goes unasked");
+        assert!(first == 0 || Some(LogIndex(first as u64 - 1)) <= self.purged_upto, "only purged frames are missing");
         let newest = self.newest();
         assert_eq!(journal.first_kept(), end_of(&newest[..first]));
         assert_eq!((journal.last(), journal.last_chain()), (end_of(newest).previous, end_of(newest).chain));
@@ -170,27 +170,26 @@ impl Rig {
         Ok(())
     }
 
-    /// Cuts the power, opens what is left, and checks that it can be explained. `None` if there never was a journal.
+    /// Cuts the power, reopens and checks the journal. Returns `None` if it was never created.
     pub fn crash(&mut self, choice: CrashChoice) -> Option<Self> {
         self.reopen_on(self.disk.crash(choice)).unwrap_or_else(|error| panic!("opening failed: {error}"))
     }
 
-    /// Kills the process, opens what the next one finds, and checks that it can be explained. With `failed_syncs` the last
-    /// thing that happens is that syncs of everything fail. `None` if there never was a journal.
+    /// Like `crash`, but only kills the process. With `failed_syncs`, a sync of every file fails before reopening.
     pub fn kill(&mut self, failed_syncs: bool) -> Option<Self> {
         let next = self.disk.kill();
         let directory = Path::new(DIRECTORY);
         if failed_syncs && next.exists(directory).expect("the power is on") {
             for name in next.list_dir(directory).expect("the power is on") {
                 next.fail_next_sync();
-                let file = next.open(&directory.join(name), OpenMode::Write).expect("it is there");
-                file.sync_data().expect_err("told to fail");
+                let file = next.open(&directory.join(name), OpenMode::Write).expect("it exists");
+                file.sync_data().expect_err("injected failure");
             }
         }
         self.reopen_on(next).unwrap_or_else(|error| panic!("opening failed: {error}"))
     }
 
-    /// Opens `disk` as what was left. `Ok(None)`: there is no journal, and never was one.
+    /// Reopens and checks the journal on `disk`. Returns `None` if it was never created.
     fn reopen_on(&self, disk: SimDisk) -> Result<Option<Self>, StorageError> {
         let (journal, scan) = match Journal::open(disk_of(&disk), Path::new(DIRECTORY), options()) {
             Ok(opened) => opened,
@@ -204,8 +203,7 @@ impl Rig {
         Ok(Some(rig))
     }
 
-    /// Cuts the power, then once more after each operation of opening; then checks that the last opening, undisturbed,
-    /// finds what can be explained.
+    /// Cuts the power, and again after each operation of opening. Then checks an uninterrupted opening.
     pub fn crash_while_opening(&mut self, choice: CrashChoice) {
         for boundary in 0.. {
             let disk = self.disk.crash(choice);
@@ -215,7 +213,7 @@ impl Rig {
             for second in [CrashChoice::LoseAll, CrashChoice::KeepAll, CrashChoice::Seeded(boundary)] {
                 let again = self.reopen_on(disk.crash(second)).unwrap_or_else(|error| panic!("{second:?}: {error}"));
                 if let Some(mut rig) = again {
-                    assert!(rig.run(&[Op::Append(vec![10, 20])]), "it goes on");
+                    assert!(rig.run(&[Op::Append(vec![10, 20])]), "appends continue");
                 }
             }
             if opened || operations < boundary {
@@ -224,7 +222,7 @@ impl Rig {
         }
     }
 
-    /// Finds the state that explains the frames; returns it with the purged ones.
+    /// Finds the state that matches the journal, and returns its frames, including purged ones.
     fn explain(&self, journal: &Journal, scan: &Scan) -> Result<Vec<Frame>, StorageError> {
         assert_eq!(scan.damage, None, "a power cut is no damage");
         let acked = self.acked.load(Ordering::SeqCst);
@@ -237,16 +235,16 @@ impl Rig {
         let fits = |state: &&Vec<Frame>| state.get(first..length).is_some_and(|part| part == found);
         let state = possible.iter().find(fits).expect("the frames are those of some state");
         if possible.len() == 2 && self.single_cut {
-            assert!(possible.iter().any(|state| state.len() == length), "a cut is made or not");
+            assert!(possible.iter().any(|state| state.len() == length), "a truncation is atomic");
         }
         Ok(state[..length].to_vec())
     }
 }
 
-fn ask(journal: &Journal, ask: Ask) -> Result<(), StorageError> {
+fn ask(journal: &Journal, ask: Request) -> Result<(), StorageError> {
     match ask {
-        Ask::Append(frames, done) => journal.append(frames, done),
-        Ask::Cut(last, done) => journal.cut_after(last, done),
+        Request::Append(frames, done) => journal.append(frames, done),
+        Request::Cut(last, done) => journal.cut_after(last, done),
     }
 }
 

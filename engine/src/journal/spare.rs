@@ -1,25 +1,22 @@
-//! Spare segments: files of a segment's size, made ahead or kept when a segment is purged or cut away, so that
-//! beginning a segment costs a rename and no zeros.
+//! Spare segments: files that are zeroed in advance or recycled, so that starting a segment costs only a rename.
 //!
-//! A file counts as spare only once its new name is durable: before that, a crash could bring it back under its old
-//! name with new bytes in it. Purged segments go one by one, oldest first, each durably, so that no crash leaves a gap
-//! in the numbers.
+//! A file becomes a spare once its new name is durable. Before that, a crash could bring it back under its old name
+//! with new contents. Purged segments are retired one at a time, oldest first, each durably, so a crash leaves no gap
+//! in their numbers.
 //!
-//! Checkpoints purge several segments at a time, so several are kept: with one, every second segment was zeroed anew, a
-//! quarter of all that a node wrote. A spare that cannot be made (the disk is full) keeps nothing else back: purged segments
-//! go on to be spares, and it is tried again.
+//! A checkpoint purges several segments at once, so several spares are kept. With only one, zeroing would be a quarter
+//! of all writes. If creating a spare fails, recycling continues and the creation is retried later.
 //!
-//! Zeroing takes as much of the disk as the journal itself while a directory is young, so it gives way: it pauses between
-//! pieces while the journal is at work. And nobody waits for zeros: when the writer needs a segment and none is ready, the
-//! rest of the one that is being made gets its space unwritten. That is as good for every promise, since such space reads as
-//! zeros and cannot run out, and better for long groups; only small ones are slower there, once.
+//! In a new directory, zeroing writes as much as the journal itself, so it pauses while the journal is busy. The writer
+//! never waits for zeros: if it needs the segment now, the rest is allocated without being written. Allocated space is
+//! just as safe, since it reads as zeros and cannot run out. It is faster for large groups and slower, once, for small
+//! ones.
 //!
 //! # A full disk
 //!
-//! The frames that the writer needs a segment for are in the journal already: it cannot refuse them. So where no spare can be
-//! made for want of space, open files or memory, the writer draws on the reserve, or waits, and tries again:
-//! [`crate::space::patience`]. ([`crate::space`] has the reasons why it should not come to that.) A spare that is only made ahead
-//! of time takes nothing from the reserve. While space is short, spares that nobody needs are given back.
+//! The writer cannot reject frames that are already queued. If it needs a spare during a shortage, it draws on the
+//! reserve or waits, and retries ([`crate::space::patience`]). [`crate::space`] explains why that should be rare. A
+//! spare created in advance never uses the reserve. While space is short, surplus spares are deleted.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -34,36 +31,33 @@ use crate::journal::format::{Geometry, segment_path, spare_number, spare_path};
 use crate::journal::writer::Shared;
 use crate::space::patience::{Patience, Shortage};
 
-/// Spares that are kept; more are removed. As many as a checkpoint purges at once: 256 MiB and what was begun meanwhile.
+/// The most spares to keep. It matches what one checkpoint purges: 256 MiB, plus the segments started meanwhile.
 pub(super) const KEPT_SPARES: usize = 6;
-/// The same while space is short: the next segment.
+/// While space is short, only the next segment is kept.
 const KEPT_WHEN_SHORT: usize = 1;
-/// How long zeroing pauses after each piece while the journal is at work; a piece takes some 3 ms of the disk.
+/// The pause after each zeroed piece while the journal is busy. A piece takes about 3 ms.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long after a failure the same is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The spares, and what is to be done about them.
+/// The ready spares and the pending work on them.
 #[derive(Default)]
 pub(super) struct Spares {
     ready: Vec<PathBuf>,
     next_number: u64,
     wanted: bool,
-    /// The writer waits for one.
+    /// The writer is waiting for a spare.
     urgent: bool,
     /// Purged segments whose files are still there, ascending.
-    purged: VecDeque<u64>,
+    pub purged: VecDeque<u64>,
     working: bool,
-    /// Bytes of the one that is being made, so far.
-    made_bytes: u64,
-    /// Space is short.
-    short: bool,
-    /// It was said that none can be made ahead of time.
+    /// Bytes zeroed so far in the spare being created.
+    pub made_bytes: u64,
+    pub short_of_space: bool,
     failure_logged: bool,
-    /// Why the last one could not be made, and when.
-    not_made: Option<Failure>,
-    /// Why the oldest purged segment could not be taken away, and when.
-    not_retired: Option<Failure>,
+    /// The last failure to create a spare.
+    create_failure: Option<Failure>,
+    /// The last failure to retire the oldest purged segment.
+    retire_failure: Option<Failure>,
 }
 
 struct Failure {
@@ -77,44 +71,27 @@ fn is_due(failure: Option<&Failure>) -> bool {
 
 enum Task {
     Retire { segment: u64, keep_as: Option<u64> },
-    Make { spare: u64 },
+    Create { spare: u64 },
     Remove { spare: PathBuf },
 }
 
 impl Spares {
-    /// How many are ready.
     pub fn ready(&self) -> usize {
         self.ready.len()
     }
 
-    /// Bytes that are written of the one that is being made.
-    pub fn made_bytes(&self) -> u64 {
-        self.made_bytes
-    }
-
-    /// Says whether space is short.
-    pub fn set_short(&mut self, short: bool) {
-        self.short = short;
-    }
-
-    /// How many are kept.
     fn kept(&self) -> usize {
-        if self.short { KEPT_WHEN_SHORT } else { KEPT_SPARES }
+        if self.short_of_space { KEPT_WHEN_SHORT } else { KEPT_SPARES }
     }
 
-    /// Whether a purged segment is kept as one more.
-    fn has_place(&self) -> bool {
-        self.ready.len() < self.kept()
+    /// The spare number for a retired segment, or `None` if there are enough spares.
+    fn keep_as(&mut self) -> Option<u64> {
+        (self.ready.len() < self.kept()).then(|| self.next())
     }
 
-    /// Asks for one more, if none is ready.
+    /// Requests a spare, unless one is ready.
     pub fn want(&mut self) {
         self.wanted = self.ready.is_empty();
-    }
-
-    /// Gives purged segments over.
-    pub fn retire(&mut self, segments: Vec<u64>) {
-        self.purged.extend(segments);
     }
 
     fn next(&mut self) -> u64 {
@@ -122,18 +99,14 @@ impl Spares {
         self.next_number
     }
 
-    fn has_purged(&self) -> bool {
-        !self.purged.is_empty()
-    }
-
     fn may_retire(&self) -> bool {
-        !self.purged.is_empty() && is_due(self.not_retired.as_ref())
+        !self.purged.is_empty() && is_due(self.retire_failure.as_ref())
     }
 
-    /// Whether there is something to do now.
+    /// Whether a task is due and no other task is running.
     pub fn has_task(&self) -> bool {
-        let may_make = self.wanted && self.ready.is_empty() && is_due(self.not_made.as_ref());
-        (self.may_retire() || self.has_too_many() || may_make) && !self.working
+        let may_create = self.wanted && self.ready.is_empty() && is_due(self.create_failure.as_ref());
+        (self.may_retire() || self.has_too_many() || may_create) && !self.working
     }
 
     fn has_too_many(&self) -> bool {
@@ -148,27 +121,26 @@ impl Spares {
         if self.may_retire()
             && let Some(segment) = self.purged.pop_front()
         {
-            let keep_as = self.has_place().then(|| self.next());
-            return Some(Task::Retire { segment, keep_as });
+            return Some(Task::Retire { segment, keep_as: self.keep_as() });
         }
         if self.has_too_many()
             && let Some(spare) = self.ready.pop()
         {
             return Some(Task::Remove { spare });
         }
-        Some(Task::Make { spare: self.next() })
+        Some(Task::Create { spare: self.next() })
     }
 }
 
-/// Does one thing that is to be done; false when there is nothing. With `may_stop`, zeroing ends early on closing.
+/// Runs one task. Returns `false` if no task is due. With `may_stop`, closing the journal aborts zeroing.
 fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
     let Some(task) = shared.state.lock().spares.take_task() else { return Ok(false) };
     let (disk, directory) = (&*shared.disk, shared.directory.as_path());
     let outcome = match &task {
         Task::Retire { segment, keep_as } => retire_file(disk, directory, *segment, *keep_as, &shared.patience),
-        Task::Make { spare } => {
+        Task::Create { spare } => {
             let path = spare_path(directory, *spare);
-            let next = |done| how_to_go_on(shared, done, may_stop);
+            let next = |done| pace_zeroing(shared, done, may_stop);
             make_zeroed(disk, &path, shared.geometry.segment_bytes, &next).and_then(|finished| {
                 shared.patience.persist(|| disk.sync_dir(directory))?;
                 Ok(finished.then_some(path))
@@ -182,8 +154,8 @@ fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
     match outcome {
         Ok(spare) => {
             match task {
-                Task::Retire { .. } => state.spares.not_retired = None,
-                Task::Make { .. } => (state.spares.not_made, state.spares.failure_logged) = (None, false),
+                Task::Retire { .. } => state.spares.retire_failure = None,
+                Task::Create { .. } => (state.spares.create_failure, state.spares.failure_logged) = (None, false),
                 Task::Remove { .. } => {}
             }
             state.spares.ready.extend(spare);
@@ -193,12 +165,12 @@ fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
             let failure = Some(Failure { error: error.clone(), at: Instant::now() });
             match task {
                 Task::Retire { segment, .. } => {
-                    // No later one may go before it: the numbers on disk stay without a gap.
+                    // Later segments must wait, or the numbers on disk would have a gap.
                     state.spares.purged.push_front(segment);
-                    state.spares.not_retired = failure;
+                    state.spares.retire_failure = failure;
                 }
-                Task::Make { .. } => state.spares.not_made = failure,
-                // It takes its space until the journal is opened again.
+                Task::Create { .. } => state.spares.create_failure = failure,
+                // The file stays until the journal is reopened.
                 Task::Remove { .. } => {}
             }
             Err(error)
@@ -206,8 +178,8 @@ fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
     }
 }
 
-/// Gives way to the journal, but not to somebody who waits for this very file.
-fn how_to_go_on(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
+/// Pauses zeroing while the journal is busy, unless the writer is waiting for this file.
+fn pace_zeroing(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
     let mut state = shared.state.lock();
     state.spares.made_bytes = done;
     if shared.options.mode == JournalMode::Threaded && state.is_busy() && !state.spares.urgent && !state.closing {
@@ -216,11 +188,11 @@ fn how_to_go_on(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
     match (may_stop && state.closing, state.spares.urgent) {
         (true, _) => Zeroing::Stop,
         (false, true) => Zeroing::AllocateTheRest,
-        (false, false) => Zeroing::GoOn,
+        (false, false) => Zeroing::Continue,
     }
 }
 
-/// Takes a segment out of the journal; durable when it returns. Returns its path if it was kept as a spare.
+/// Durably renames a segment to spare `keep_as`, or deletes it. Returns the spare's path.
 fn retire_file(
     disk: &dyn Disk,
     directory: &Path,
@@ -238,24 +210,21 @@ fn retire_file(
     Ok(kept)
 }
 
-/// Takes away, at once, segments behind a cut: their names are needed again.
+/// Retires truncated segments immediately, because the writer will reuse their names.
 pub(super) fn retire_now(shared: &Shared, segments: &[u64]) -> Result<(), StorageError> {
     for segment in segments.iter().rev() {
-        let keep_as = {
-            let spares = &mut shared.state.lock().spares;
-            spares.has_place().then(|| spares.next())
-        };
+        let keep_as = shared.state.lock().spares.keep_as();
         let kept = retire_file(&*shared.disk, &shared.directory, *segment, keep_as, &shared.patience)?;
         shared.state.lock().spares.ready.extend(kept);
     }
     Ok(())
 }
 
-/// A spare for the writer: one that is ready, or one made now.
+/// Takes a spare for the writer, waiting for its creation if necessary.
 pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
     let mut state = shared.state.lock();
-    // Now it is needed: whatever failed is tried once more, at once.
-    (state.spares.not_made, state.spares.not_retired) = (None, None);
+    // The writer needs it now, so retry failed tasks without delay.
+    (state.spares.create_failure, state.spares.retire_failure) = (None, None);
     let mut failed = false;
     loop {
         if let Some(path) = state.spares.ready.pop() {
@@ -265,11 +234,11 @@ pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
             }
             return Ok(path);
         }
-        // Noted until then, so that the spare thread does not try again before it is time.
-        if let Some(error) = state.spares.not_made.as_ref().map(|failure| failure.error.clone()) {
+        // The failure stays recorded during the wait, so that the spare thread does not retry early.
+        if let Some(error) = state.spares.create_failure.as_ref().map(|failure| failure.error.clone()) {
             let segment_bytes = shared.geometry.segment_bytes;
             let again = MutexGuard::unlocked(&mut state, || shared.patience.may_try_again(&error, segment_bytes));
-            state.spares.not_made = None;
+            state.spares.create_failure = None;
             if again {
                 failed = true;
                 continue;
@@ -277,7 +246,7 @@ pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
             state.spares.urgent = false;
             return Err(error);
         }
-        state.accepts_work()?;
+        state.ensure_running()?;
         state.spares.wanted = true;
         // While closing, the spare thread may be gone: then the writer does its work.
         if shared.options.mode == JournalMode::Threaded && (state.spares.working || !state.closing) {
@@ -288,15 +257,14 @@ pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
             drop(state);
             let failed = housekeep(shared, false).err();
             state = shared.state.lock();
-            if let Some(error) = failed.filter(|_| state.spares.not_made.is_none()) {
+            if let Some(error) = failed.filter(|_| state.spares.create_failure.is_none()) {
                 return Err(error);
             }
         }
     }
 }
 
-/// Does all there is to do now (inline mode). A spare that the machine has no room for is not needed yet: that is no
-/// failure of anything.
+/// Runs all due tasks (inline mode). A shortage is not an error here, because the spare is not needed yet.
 pub(super) fn housekeep_all(shared: &Shared) -> Result<(), StorageError> {
     loop {
         match housekeep(shared, false) {
@@ -308,8 +276,8 @@ pub(super) fn housekeep_all(shared: &Shared) -> Result<(), StorageError> {
     }
 }
 
-/// The spare thread of threaded mode. On closing it still takes purged segments away, but makes no more spares; an
-/// unfinished one is removed by the next opening.
+/// The spare thread. While closing, it still retires purged segments but creates no spares. The next opening removes an
+/// unfinished spare.
 pub(super) fn run(shared: &Shared) {
     loop {
         {
@@ -317,11 +285,11 @@ pub(super) fn run(shared: &Shared) {
             while !state.closing && !state.spares.has_task() {
                 shared.spare_wake.wait(&mut state);
             }
-            if state.closing && !(state.spares.has_task() && state.spares.has_purged()) {
+            if state.closing && (!state.spares.has_task() || state.spares.purged.is_empty()) {
                 return;
             }
         }
-        // Tried again every second: said once.
+        // Retried every second, but logged only once.
         if let Err(error) = housekeep(shared, true)
             && !std::mem::replace(&mut shared.state.lock().spares.failure_logged, true)
         {
@@ -330,8 +298,7 @@ pub(super) fn run(shared: &Shared) {
     }
 }
 
-/// Finds the spares of a directory when a journal is opened: one of the right size stays, the others and the segments
-/// that belong to no live frame go (or become the spare).
+/// Collects the spares when a journal opens. Deletes incomplete and surplus spares, and retires the `strays`.
 pub(super) fn tidy(
     disk: &dyn Disk,
     directory: &Path,
@@ -344,7 +311,7 @@ pub(super) fn tidy(
         spares.next_number = spares.next_number.max(number);
         let path = directory.join(&name);
         let whole = disk.open(&path, OpenMode::Read)?.len()? == geometry.segment_bytes;
-        if whole && spares.has_place() {
+        if whole && spares.ready() < spares.kept() {
             spares.ready.push(path);
         } else {
             disk.remove_file(&path)?;
@@ -352,29 +319,30 @@ pub(super) fn tidy(
     }
     disk.sync_dir(directory)?;
     for segment in strays.iter().rev() {
-        let keep_as = spares.has_place().then(|| spares.next());
+        let keep_as = spares.keep_as();
         spares.ready.extend(retire_file(disk, directory, *segment, keep_as, &Patience::default())?);
     }
     Ok(spares)
 }
 
-/// Zeros are written in pieces of this many bytes, each synced: a sync of a whole segment would hold up the journal's.
+/// Zeros are written and synced in pieces of this size. Syncing a whole segment at once would delay commits.
 const ZERO_PIECE_BYTES: usize = 1 << 20;
 
-/// How a file of zeros goes on.
+/// The next step in zeroing a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Zeroing {
-    /// With another piece of zeros.
-    GoOn,
-    /// The rest gets its space and is not written: whoever needs the file cannot wait.
+    /// Write another piece.
+    Continue,
+    /// Allocate the rest without writing it, because the writer is waiting for the file.
     AllocateTheRest,
-    /// Not at all: it is left unfinished.
+    /// Leave the file unfinished.
     Stop,
 }
 
-/// Makes a file of `bytes` zeros, all of them written and synced, so that later writes change no metadata. `next` is asked
-/// between pieces, and told how many bytes are done; after [`Zeroing::Stop`] the file is unfinished and `false` comes back. The name is not durable yet.
-/// After an error the file is taken away again, if the disk lets it: a full disk must not get fuller.
+/// Creates a file of `bytes` zeros, written and synced so that later writes change no metadata. The name is not synced.
+///
+/// Calls `next` with the bytes done before each piece, and returns `false` after [`Zeroing::Stop`]. On error, tries to
+/// remove the file so that a full disk does not get fuller.
 pub(super) fn make_zeroed(
     disk: &dyn Disk,
     path: &Path,
@@ -385,21 +353,15 @@ pub(super) fn make_zeroed(
         disk.remove_file(path)?;
     }
     let file = disk.open(path, OpenMode::CreateNew)?;
-    let written = write_zeros(&*file, bytes, next);
-    if written.is_err() {
-        disk.remove_file(path).unwrap_or(());
-    }
-    written
+    write_zeros(&*file, bytes, next).inspect_err(|_| disk.remove_file(path).unwrap_or(()))
 }
 
-/// A sync that fails is never made again: except here, where the file goes with it, and another one is made.
-fn of_new_file(error: StorageError) -> StorageError {
-    match error {
-        StorageError::Io { file, offset, kind, message, .. } => {
-            StorageError::Io { file, offset, operation: "sync of a new file", kind, message }
-        }
-        other => other,
+/// Makes a failed sync retryable. That is safe only here, because the retry starts with a new file.
+fn retryable(mut error: StorageError) -> StorageError {
+    if let StorageError::Io { operation, .. } = &mut error {
+        *operation = "sync of a new file";
     }
+    error
 }
 
 fn write_zeros(file: &dyn DiskFile, bytes: u64, next: &dyn Fn(u64) -> Zeroing) -> Result<bool, StorageError> {
@@ -407,7 +369,7 @@ fn write_zeros(file: &dyn DiskFile, bytes: u64, next: &dyn Fn(u64) -> Zeroing) -
     while done < bytes {
         let piece = match next(done) {
             Zeroing::Stop => return Ok(false),
-            Zeroing::GoOn => {
+            Zeroing::Continue => {
                 let piece = (bytes - done).min(ZERO_PIECE_BYTES as u64);
                 file.write_zeros(done, piece)?;
                 piece
@@ -417,7 +379,7 @@ fn write_zeros(file: &dyn DiskFile, bytes: u64, next: &dyn Fn(u64) -> Zeroing) -
                 bytes - done
             }
         };
-        file.sync_data().map_err(of_new_file)?;
+        file.sync_data().map_err(retryable)?;
         done += piece;
     }
     Ok(true)

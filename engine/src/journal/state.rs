@@ -1,30 +1,15 @@
-//! What the journal's handles, its thread and its readers share, under one lock that is never held across disk work.
+//! The journal's in-memory state: job queue, frame index and frame cache. One lock guards it, and is never held during
+//! I/O.
 //!
-//! Pointers, in log order; each moves only as its line says:
+//! The log positions, and the operations that move them:
 //!
 //! ```text
 //! start.previous  <=  durable  <=  index.end
-//!    purge             sync, cut    append, cut
+//!    purge          sync, truncate    append, truncate
 //! ```
 //!
-//! The queue only ever holds live frames: a cut takes the frames it removes out of the queue at once, and lowers the
-//! cuts that still wait before it. What is being written at that moment is cut short in [`InFlight::live_below`].
-//!
-//! How much space the journal is still to take.
-//!
-//! Callbacks, none of which is ever dropped unheard.
-//!
-//! Where each kept frame stands: 24 bytes a frame, in memory, for all frames from the first kept one to the last
-//! appended.
-//!
-//! Invariants: entries are consecutive; a position of 0 means *queued, not yet written*, and is never followed by a
-//! position other than 0; terms never go down.
-//!
-//! The newest frames, kept in memory for followers that keep up, for applying, and because a queued frame is readable
-//! before it is on disk.
-//!
-//! Invariants: the cached frames are consecutive and end with the last appended frame; a frame that is not durable is
-//! never evicted, whatever the bound says.
+//! The queue holds only live frames. A truncation removes its frames from the queue at once, and lowers the target of
+//! earlier queued truncations. For the group being written, it lowers [`InFlight::live_below`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,25 +23,25 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, span};
 use crate::journal::spare::Spares;
 
-/// Work that is done in queue order, by whoever works the queue off.
+/// A job that runs in queue order, on the thread that drains the queue.
 pub type InOrder = Box<dyn FnOnce() -> Result<(), StorageError> + Send>;
 
-/// Frames of one group at most: each is up to three parts of one `pwritev`, which takes 1024; four are around them.
+/// One `pwritev` takes 1024 buffers. A group needs up to three per frame, plus four.
 const MAX_GROUP_FRAMES: usize = 340;
 
-/// A segment that holds kept frames, or will.
+/// A retained segment.
 pub(super) struct Segment {
     pub number: u64,
-    /// The frame before its first one.
+    /// The end of the log before this segment.
     pub start: LogEnd,
-    /// Opened to be read.
+    /// Opened read-only.
     pub file: Arc<dyn DiskFile>,
 }
 
-enum Job {
+pub(super) enum Job {
     Append(VecDeque<Frame>),
     InOrder(InOrder),
-    Cut(Option<LogId>),
+    Truncate(Option<LogId>),
     Attest,
 }
 
@@ -66,60 +51,55 @@ struct Queued {
     since: Instant,
 }
 
-/// What the journal's thread is at.
+/// The work that the writer is doing now.
 struct InFlight {
     bytes: usize,
     frames: usize,
     since: Instant,
-    /// Frames from this index on were cut while they were being written.
+    /// Frames from this index on were truncated during the write.
     live_below: LogIndex,
 }
 
-/// Where a cut goes, and what remains.
-pub(super) struct CutTarget {
+/// Where a truncation block goes.
+pub(super) struct TruncationPoint {
     pub segment: u64,
     pub offset: u64,
-    /// The last frame that stays.
+    /// The end of the log after the truncation.
     pub last: LogEnd,
 }
 
-/// What the journal's thread is to do next.
+/// The writer's next step.
 pub(super) enum Work {
-    /// Write these frames as one group; in a fresh segment if so.
+    /// Write the frames as one group, in a new segment if `fresh`.
     Group {
         frames: Vec<Frame>,
         fresh: bool,
     },
     InOrder(InOrder),
-    Cut(CutTarget),
+    Truncate(TruncationPoint),
     Attest,
-    /// Only the callbacks.
+    /// Only run callbacks: the appends were empty or have been truncated.
     Nothing,
 }
 
-pub(super) struct Taken {
-    pub work: Work,
-    pub dones: Dones,
-}
-
-/// A group on disk and synced.
+/// A group that is written and synced.
 pub(super) struct Written {
     pub positions: Vec<JournalPosition>,
-    /// The segment that was begun for it, if one was.
+    /// The new segment, if the group started one.
     pub segment: Option<Segment>,
     pub bytes: u64,
-    /// Where the next group may stand, in bytes of the segment.
+    /// The segment offset of the next group.
     pub end_offset: u64,
 }
 
-/// Counters since the journal was opened, and sizes as they are.
+/// Counters since the journal was opened, and current sizes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct JournalStats {
     /// Groups written.
     pub groups: u64,
-    /// Syncs of segments: one a group, one a cut, one if opening wrote the last group again.
+    /// Segment syncs: one per group and truncation, plus one if opening rewrote the last group.
     pub syncs: u64,
-    /// Cut blocks written, the one of opening included.
+    /// Truncation blocks written, including the block that opening writes.
     pub cuts: u64,
     /// Attest blocks written; they are not synced.
     pub attests: u64,
@@ -127,130 +107,103 @@ pub struct JournalStats {
     pub bytes_written: u64,
     /// Bytes of frames queued or being written.
     pub queued_bytes: usize,
-    /// Jobs queued behind what is being done.
+    /// Jobs queued, excluding the job in progress.
     pub queued_jobs: usize,
     /// Segments kept.
     pub segments: usize,
-    /// Bytes from the first kept segment to the end of what is written.
+    /// Bytes from the first retained segment to the end of the last written group.
     pub bytes_kept: u64,
     /// Spare segments ready.
     pub spares: usize,
-    /// How long groups took to write and to sync of late: each newer one counts for an eighth.
+    /// The time to write and sync a group, as a moving average with weight 1/8.
     pub recent_sync: Duration,
 }
 
-pub(super) struct State {
+#[derive(Default)]
+pub(super) struct JournalState {
     pub geometry: Geometry,
     pub index: Index,
     pub cache: Cache,
     /// Ascending, consecutive, never empty; the last is the one being written.
     pub segments: VecDeque<Segment>,
-    /// Segment files behind the last one that belong to no live frame (only after damage).
+    /// Segment files after a damaged position. The next truncation recycles them.
     pub strays: Vec<u64>,
     pub durable: Option<LogId>,
-    /// The last frame that is known to be committed; it may lie behind `durable`.
+    /// The last frame known to be committed. It may be ahead of `durable`.
     pub committed: Option<LogIndex>,
-    /// How many wait for `durable` and `committed` to move.
-    pub followers: usize,
-    /// Another journal has taken this one's place.
+    /// Threads waiting for `durable` or `committed` to advance.
+    pub waiting_tails: usize,
+    /// Another journal has replaced this one.
     pub replaced: bool,
     pub poisoned: Option<StorageError>,
-    /// Damage found on opening: no append until a cut.
+    /// Damage found on opening. Appends are rejected until a truncation.
     pub damaged: Option<StorageError>,
     pub closing: bool,
-    /// Who works the queue off.
+    /// The thread that is draining the queue.
     pub drainer: Option<ThreadId>,
     /// A group was written since the end was last attested.
     pub unattested: bool,
     pub spares: Spares,
     pub stats: JournalStats,
-    /// Where the next group may stand in the last segment, in bytes.
+    /// The offset of the next group in the last segment.
     pub end_offset: u64,
     queue: VecDeque<Queued>,
     queued_bytes: usize,
     in_flight: Option<InFlight>,
-    /// Cuts queued or being made.
-    cuts: usize,
+    /// Truncations queued or in progress.
+    truncations: usize,
 }
 
-impl State {
-    pub fn new(geometry: Geometry, index: Index, cache: Cache, segments: VecDeque<Segment>, spares: Spares) -> Self {
+impl JournalState {
+    pub fn new(geometry: Geometry, index: Index, segments: VecDeque<Segment>, cache_bytes: usize) -> Self {
         assert!(!segments.is_empty());
-        Self {
-            geometry,
-            durable: index.end().previous,
-            index,
-            cache,
-            segments,
-            strays: Vec::new(),
-            committed: None,
-            followers: 0,
-            replaced: false,
-            poisoned: None,
-            damaged: None,
-            closing: false,
-            drainer: None,
-            unattested: false,
-            spares,
-            stats: JournalStats::default(),
-            end_offset: SEGMENT_HEADER_BYTES,
-            queue: VecDeque::new(),
-            queued_bytes: 0,
-            in_flight: None,
-            cuts: 0,
-        }
+        let (durable, cache) = (index.end().previous, Cache::new(cache_bytes));
+        Self { geometry, durable, index, cache, segments, end_offset: SEGMENT_HEADER_BYTES, ..Self::default() }
     }
 
-    /// Whether anything is still written.
-    pub fn accepts_work(&self) -> Result<(), StorageError> {
+    pub fn ensure_running(&self) -> Result<(), StorageError> {
         self.poisoned.as_ref().map_or(Ok(()), |error| Err(StorageError::Poisoned(error.to_string())))
     }
 
-    /// Whether new jobs are taken.
-    pub fn accepts(&self) -> Result<(), StorageError> {
-        self.accepts_work()?;
+    /// Fails unless the journal accepts new jobs.
+    pub fn ensure_open(&self) -> Result<(), StorageError> {
+        self.ensure_running()?;
         if self.closing {
             return Err(StorageError::Poisoned("the journal is closed".into()));
         }
         Ok(())
     }
 
-    fn queue_job(&mut self, job: Job, done: Option<Done>) {
+    pub fn enqueue(&mut self, job: Job, done: Option<Done>) {
         self.queue.push_back(Queued { job, done, since: Instant::now() });
     }
 
     /// Indexes, caches and queues frames.
     ///
     /// # Panics
-    /// When they do not follow the last frame.
+    /// If they do not follow the last frame.
     pub fn append(&mut self, frames: Vec<Frame>, done: Done) {
         for frame in &frames {
             let end = self.index.end();
             assert!(frame.follows(end.chain), "the chain of frame {} does not follow {end:?}", frame.log_id());
-            let bytes = u32::try_from(frame.frame_bytes()).expect("frames are bounded");
-            let entry = Entry { position: JournalPosition(0), chain: frame.chain(), bytes };
-            self.index.push(frame.log_id(), entry);
+            self.index.push(frame.log_id(), IndexEntry::of(frame, JournalPosition(0)));
             self.cache.push(frame.clone());
             self.queued_bytes += frame.frame_bytes();
         }
-        self.queue_job(Job::Append(frames.into()), Some(done));
-    }
-
-    pub fn run_in_order(&mut self, job: InOrder, done: Done) {
-        self.queue_job(Job::InOrder(job), Some(done));
+        self.enqueue(Job::Append(frames.into()), Some(done));
     }
 
     pub fn attest(&mut self) {
-        self.queue_job(Job::Attest, None);
+        self.enqueue(Job::Attest, None);
     }
 
-    /// Removes all frames after `last` from what can be read, and queues the cut.
+    /// Makes the frames after `last` unreadable, and queues the truncation.
     ///
     /// # Panics
-    /// When `last` is neither a kept frame nor the one before the first.
-    pub fn cut_after(&mut self, last: Option<LogId>, done: Done) {
+    /// If `last` is neither a retained frame nor the frame just before those.
+    pub fn truncate_after(&mut self, last: Option<LogId>, done: Done) {
         let known = last.map_or(self.index.start().previous, |last| self.index.log_id(last.index));
-        assert_eq!(known, last, "a cut after a frame that the journal does not have");
+        assert_eq!(known, last, "truncation after a frame that the journal does not have");
         let first_gone = LogEnd { previous: last, chain: 0 }.next_index();
         self.index.truncate_after(last);
         self.cache.truncate_from(first_gone);
@@ -267,19 +220,19 @@ impl State {
                         self.queued_bytes -= frame.frame_bytes();
                     }
                 }
-                Job::Cut(earlier) if earlier.is_some_and(|earlier| earlier.index >= first_gone) => *earlier = last,
+                Job::Truncate(earlier) if earlier.is_some_and(|earlier| earlier.index >= first_gone) => *earlier = last,
                 _ => {}
             }
         }
-        self.cuts += 1;
-        self.queue_job(Job::Cut(last), Some(done));
+        self.truncations += 1;
+        self.enqueue(Job::Truncate(last), Some(done));
     }
 
     /// Drops whole segments that hold only frames up to `upto`, and returns their numbers, ascending.
     pub fn purge(&mut self, upto: LogIndex) -> Vec<u64> {
         let mut gone = Vec::new();
-        // A cut that waits may remove the very segments behind the one it goes to.
-        if self.cuts > 0 || self.damaged.is_some() {
+        // A pending truncation needs its target segment, and may remove all later segments.
+        if self.truncations > 0 || self.damaged.is_some() {
             return gone;
         }
         let upto = Some(upto).min(self.durable.map(|durable| durable.index));
@@ -294,44 +247,44 @@ impl State {
         gone
     }
 
-    /// Takes the next piece of work, with the callbacks that follow its success. `offset`: where the next group goes.
-    pub fn take(&mut self, offset: u64, max_group_bytes: usize) -> Option<Taken> {
+    /// Takes the next work item and its callbacks. `offset` is where the next group would start.
+    pub fn take(&mut self, offset: u64, max_group_bytes: usize) -> Option<(Work, Completions)> {
         assert!(self.in_flight.is_none(), "one piece of work at a time");
         let since = self.queue.front()?.since;
         if matches!(self.queue.front()?.job, Job::Append(_)) {
             return Some(self.take_group(since, offset, max_group_bytes));
         }
-        // While the job is still in the queue: if this panics, its callback is heard with the others, outside the lock.
+        // Resolved before the job is dequeued: if this panics, the callback must not run under the lock.
         let target = match self.queue.front()?.job {
-            Job::Cut(last) => Some(self.cut_target(last)),
+            Job::Truncate(last) => Some(self.truncation_point(last)),
             _ => None,
         };
         let Queued { job, done, since } = self.queue.pop_front()?;
-        let mut dones = Dones::default();
-        dones.push(done);
+        let completions = Completions(done.into_iter().collect());
         let work = match job {
             Job::InOrder(job) => Work::InOrder(job),
-            Job::Cut(_) => Work::Cut(target.expect("looked up above")),
+            Job::Truncate(_) => Work::Truncate(target.expect("looked up above")),
             Job::Attest => Work::Attest,
             Job::Append(_) => unreachable!("handled above"),
         };
         self.in_flight = Some(InFlight { bytes: 0, frames: 0, since, live_below: self.index.next_index() });
-        Some(Taken { work, dones })
+        Some((work, completions))
     }
 
-    fn take_group(&mut self, since: Instant, offset: u64, max_group_bytes: usize) -> Taken {
+    /// Takes as many queued frames as fit into one group.
+    fn take_group(&mut self, since: Instant, offset: u64, max_group_bytes: usize) -> (Work, Completions) {
         let mut frames: Vec<Frame> = Vec::new();
-        let mut dones = Dones::default();
+        let mut completions = Completions::default();
         let (mut used, mut bytes, mut fresh) = (0, 0, false);
-        let mut room = self.geometry.room(offset);
+        let mut capacity = self.geometry.capacity(offset);
         'jobs: while let Some(Queued { job: Job::Append(waiting), .. }) = self.queue.front_mut() {
             while let Some(frame) = waiting.front() {
                 let span = span(frame.frame_bytes());
-                if frames.is_empty() && span > room {
+                if frames.is_empty() && span > capacity {
                     fresh = true;
-                    room = self.geometry.fresh_room();
+                    capacity = self.geometry.fresh_capacity();
                 }
-                let too_large = used + span > room || used + span > max_group_bytes as u64;
+                let too_large = used + span > capacity || used + span > max_group_bytes as u64;
                 if frames.len() == MAX_GROUP_FRAMES || (too_large && !frames.is_empty()) {
                     break 'jobs;
                 }
@@ -339,38 +292,33 @@ impl State {
                 bytes += frame.frame_bytes();
                 frames.extend(waiting.pop_front());
             }
-            dones.push(self.queue.pop_front().and_then(|queued| queued.done));
+            completions.0.extend(self.queue.pop_front().and_then(|queued| queued.done));
         }
         self.queued_bytes -= bytes;
         let live_below = frames.last().map_or(self.index.next_index(), |frame| frame.log_id().index.next());
         self.in_flight = Some(InFlight { bytes, frames: frames.len(), since, live_below });
         let work = if frames.is_empty() { Work::Nothing } else { Work::Group { frames, fresh } };
-        Taken { work, dones }
+        (work, completions)
     }
 
-    /// The end of frame `last`, which is written: everything queued before the cut is.
-    fn cut_target(&self, last: Option<LogId>) -> CutTarget {
+    /// Locates the end of frame `last`. That frame was queued before the truncation, so it is already written.
+    fn truncation_point(&self, last: Option<LogId>) -> TruncationPoint {
         if last == self.index.start().previous {
             let first = self.segments[0].number;
-            return CutTarget { segment: first, offset: SEGMENT_HEADER_BYTES, last: self.index.start() };
+            return TruncationPoint { segment: first, offset: SEGMENT_HEADER_BYTES, last: self.index.start() };
         }
         let index = last.expect("a kept frame").index;
-        let entry = self.index.get(index).expect("a cut only waits for frames that are kept");
-        assert_ne!(entry.position, JournalPosition(0), "frame {index} was queued before the cut after it");
-        let (segment, offset) = self.geometry.place(entry.position);
-        CutTarget {
-            segment,
-            offset: offset + span(entry.bytes as usize),
-            last: LogEnd { previous: last, chain: entry.chain },
-        }
+        let entry = self.index.get(index).expect("the target of a queued truncation is retained");
+        assert_ne!(entry.position, JournalPosition(0), "frame {index} is written before a truncation after it");
+        let (segment, offset) = self.geometry.place(entry.end());
+        TruncationPoint { segment, offset, last: LogEnd { previous: last, chain: entry.chain } }
     }
 
-    /// The work that was taken is done.
     pub fn finish(&mut self) {
         self.in_flight = None;
     }
 
-    /// The group that was taken is durable; to write and to sync it took so long.
+    /// Records that the group in flight is durable.
     pub fn finish_group(&mut self, frames: &[Frame], written: Written, took: Duration) {
         let in_flight = self.in_flight.take().expect("a group was taken");
         assert_eq!(frames.len(), written.positions.len());
@@ -394,16 +342,21 @@ impl State {
         self.stats.bytes_written += written.bytes;
     }
 
-    /// The cut that was taken is durable. Returns the segment files that hold nothing any more, ascending.
-    pub fn finish_cut(&mut self, target: &CutTarget, written_bytes: Option<u64>, end_offset: u64) -> Vec<u64> {
+    /// Records that the truncation in flight is durable. Returns the segments that it emptied, ascending.
+    pub fn finish_truncation(
+        &mut self,
+        target: &TruncationPoint,
+        written_bytes: Option<u64>,
+        end_offset: u64,
+    ) -> Vec<u64> {
         self.in_flight = None;
-        self.cuts -= 1;
+        self.truncations -= 1;
         let mut gone = Vec::new();
         let Some(bytes) = written_bytes else { return gone };
-        while self.segments.back().is_some_and(|segment| segment.number > target.segment) {
-            gone.extend(self.segments.pop_back().map(|segment| segment.number));
+        while let Some(segment) = self.segments.pop_back_if(|segment| segment.number > target.segment) {
+            gone.push(segment.number);
         }
-        assert!(!self.segments.is_empty(), "a cut goes to a kept segment");
+        assert!(!self.segments.is_empty(), "a truncation targets a retained segment");
         gone.append(&mut self.strays);
         gone.sort_unstable();
         self.damaged = None;
@@ -414,25 +367,23 @@ impl State {
         gone
     }
 
-    /// Ends everything with `error`; returns the callbacks that must hear of it.
-    pub fn poison(&mut self, error: &StorageError) -> Dones {
+    /// Stops the journal. Returns the callbacks that must receive `error`.
+    pub fn poison(&mut self, error: &StorageError) -> Completions {
         self.poisoned.get_or_insert_with(|| error.clone());
         self.in_flight = None;
         self.queued_bytes = 0;
-        self.queue.drain(..).filter_map(|queued| queued.done).collect()
+        Completions(self.queue.drain(..).filter_map(|queued| queued.done).collect())
     }
 
-    /// Whether something waits or is being done.
     pub fn is_busy(&self) -> bool {
         self.in_flight.is_some() || self.has_work()
     }
 
-    /// Whether something waits to be done.
     pub fn has_work(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Whether nothing is being done, and no group has been written since there were `groups`.
+    /// Whether the journal is idle and has written no group since the counter was `groups`.
     pub fn is_idle_since(&self, groups: u64) -> bool {
         self.poisoned.is_none() && self.drainer.is_none() && !self.has_work() && self.stats.groups == groups
     }
@@ -469,31 +420,30 @@ impl State {
     }
 }
 
-impl State {
-    /// How many bytes of segments are still to be made for all that waits and `bytes` of frames behind it, at most.
+impl JournalState {
+    /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would need.
     ///
-    /// Each frame takes its bytes, a group block and padding. If all of that fits behind what is written, no segment is
-    /// begun; else one is, and further ones where frames do not fit: of any two segments one behind the other, the first
-    /// frame of the later one did not fit in the earlier, so together they are more than full, and there are no more of
-    /// them than twice as many as the bytes fill.
+    /// Each frame may need a group block and padding. If the total overflows the current segment, more segments follow.
+    /// Any two consecutive segments hold more than one segment's worth, because the second one's first frame did not
+    /// fit into the first. So the bound is twice the number of segments that the bytes fill.
     pub fn space_needed(&self, bytes: u64) -> u64 {
-        let around = 2 * UNIT_BYTES * (self.pending_frames() as u64 + 1);
-        let all = self.pending_bytes() as u64 + bytes + around;
-        if all <= self.geometry.room(self.end_offset) {
+        let overhead = 2 * UNIT_BYTES * (self.pending_frames() as u64 + 1);
+        let all = self.pending_bytes() as u64 + bytes + overhead;
+        if all <= self.geometry.capacity(self.end_offset) {
             return 0;
         }
-        let begun = 1 + 2 * all / self.geometry.fresh_room();
+        let begun = 1 + 2 * all / self.geometry.fresh_capacity();
         let missing = begun.saturating_sub(self.spares.ready() as u64);
-        (missing * self.geometry.segment_bytes).saturating_sub(self.spares.made_bytes())
+        (missing * self.geometry.segment_bytes).saturating_sub(self.spares.made_bytes)
     }
 
-    /// How many bytes the frames behind `last` take, at most, those that wait included.
-    pub fn bytes_behind(&self, last: Option<LogId>) -> u64 {
+    /// An upper bound on the bytes of the frames after `last`, including pending frames.
+    pub fn bytes_after(&self, last: Option<LogId>) -> u64 {
         let next = last.map_or(LogIndex(0), |last| last.index.next());
         if next >= self.index.next_index() {
             return 0;
         }
-        // Of frames that are not written yet the position is not known; they are counted as waiting.
+        // Unwritten frames have no position yet; `pending_bytes` counts them.
         let first = self.index.get(next).map_or(JournalPosition(0), |entry| entry.position);
         let end = self.geometry.position(self.segments[self.segments.len() - 1].number, self.end_offset);
         let written = if first == JournalPosition(0) { 0 } else { end.0.saturating_sub(first.0) };
@@ -501,64 +451,62 @@ impl State {
     }
 }
 
-/// Called with the outcome, by whoever works the queue off, in queue order. Must be quick, and must not wait for the journal.
+/// A completion callback. The thread that drains the queue calls these in queue order, so they must be quick and must
+/// not wait for the journal.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
-/// Callbacks that will all be called: with the outcome, or, if whoever has them panics, with an error. To drop one
-/// unheard would tell its owner nothing, for ever.
+/// Completion callbacks; each is called exactly once. If their holder panics, they receive an error.
 #[derive(Default)]
-pub(super) struct Dones(VecDeque<Done>);
+pub(super) struct Completions(VecDeque<Done>);
 
-impl Dones {
-    pub fn push(&mut self, done: Option<Done>) {
-        self.0.extend(done);
-    }
-
-    /// Calls all of them, in order.
-    pub fn hear(mut self, outcome: Result<(), &StorageError>) {
-        self.call(outcome);
-    }
-
-    fn call(&mut self, outcome: Result<(), &StorageError>) {
+impl Completions {
+    pub fn complete(&mut self, outcome: Result<(), &StorageError>) {
         while let Some(done) = self.0.pop_front() {
             done(outcome.map_err(StorageError::clone));
         }
     }
 }
 
-impl FromIterator<Done> for Dones {
-    fn from_iter<I: IntoIterator<Item = Done>>(dones: I) -> Self {
-        Self(dones.into_iter().collect())
-    }
-}
-
-impl Drop for Dones {
+impl Drop for Completions {
     fn drop(&mut self) {
         if !self.0.is_empty() {
-            self.call(Err(&panicked()));
+            self.complete(Err(&panicked()));
         }
     }
 }
 
-/// What those hear whose work a panic has ended.
 pub(super) fn panicked() -> StorageError {
     StorageError::Poisoned("a thread of the journal panicked".into())
 }
 
-/// What is known of a frame without reading it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Entry {
-    /// Where it stands; 0 until it is written.
+pub(super) struct IndexEntry {
+    /// 0 until the frame is written.
     pub position: JournalPosition,
-    /// The chain value after it.
+    /// The chain value after the frame.
     pub chain: u64,
-    /// Its length, without the padding to the next unit.
+    /// The frame's length, without the padding to the next unit.
     pub bytes: u32,
 }
 
+impl IndexEntry {
+    /// Where the frame and its padding end.
+    pub fn end(self) -> JournalPosition {
+        JournalPosition(self.position.0 + span(self.bytes as usize))
+    }
+
+    pub fn of(frame: &Frame, position: JournalPosition) -> Self {
+        Self { position, chain: frame.chain(), bytes: u32::try_from(frame.frame_bytes()).expect("frames are bounded") }
+    }
+}
+
+/// The location of every retained frame, at 24 bytes per frame.
+///
+/// Entries are consecutive, unwritten frames come last, and terms never decrease.
+#[derive(Default)]
 pub(super) struct Index {
     start: LogEnd,
-    entries: VecDeque<Entry>,
+    entries: VecDeque<IndexEntry>,
     /// (first index of the term, term), ascending.
     terms: VecDeque<(LogIndex, Term)>,
 }
@@ -568,22 +516,19 @@ impl Index {
         Self { start, entries: VecDeque::new(), terms: VecDeque::new() }
     }
 
-    /// The frame before the first kept one.
+    /// The end of the log before the first retained frame.
     pub fn start(&self) -> LogEnd {
         self.start
     }
 
-    /// The index of the first kept frame, if there is one.
     pub fn first_index(&self) -> LogIndex {
         self.start.next_index()
     }
 
-    /// The index the next frame gets.
     pub fn next_index(&self) -> LogIndex {
         LogIndex(self.first_index().0 + self.entries.len() as u64)
     }
 
-    /// The last frame: of those kept, else the one before.
     pub fn end(&self) -> LogEnd {
         match (self.entries.back(), self.terms.back()) {
             (Some(entry), Some((_, term))) => {
@@ -599,11 +544,11 @@ impl Index {
         (slot < self.entries.len()).then_some(slot)
     }
 
-    pub fn get(&self, index: LogIndex) -> Option<Entry> {
+    pub fn get(&self, index: LogIndex) -> Option<IndexEntry> {
         self.slot(index).map(|slot| self.entries[slot])
     }
 
-    /// The log id of a kept frame, or of the one before the first.
+    /// The log id of a retained frame, or of the frame just before those.
     pub fn log_id(&self, index: LogIndex) -> Option<LogId> {
         if let Some(previous) = self.start.previous.filter(|previous| previous.index == index) {
             return Some(previous);
@@ -613,19 +558,27 @@ impl Index {
         Some(LogId { term: self.terms[run - 1].1, index })
     }
 
-    /// The chain value after a kept frame, or after the one before the first.
-    pub fn chain(&self, index: LogIndex) -> Option<u64> {
-        if self.start.previous.is_some_and(|previous| previous.index == index) {
-            return Some(self.start.chain);
+    /// The end of the log just before `next`, which is a retained frame or the next to be appended.
+    pub fn end_before(&self, next: LogIndex) -> Option<LogEnd> {
+        if next == self.first_index() {
+            return Some(self.start);
         }
-        self.get(index).map(|entry| entry.chain)
+        let last = LogIndex(next.0.checked_sub(1)?);
+        Some(LogEnd { previous: self.log_id(last), chain: self.get(last)?.chain })
     }
 
-    /// Adds the frame that follows the last.
-    ///
+    pub fn chain(&self, index: LogIndex) -> Option<u64> {
+        Some(self.end_before(LogIndex(index.0.checked_add(1)?))?.chain)
+    }
+
+    /// Whether a frame that was looked up earlier has not been purged or truncated since.
+    pub fn still_has(&self, (id, entry): (LogId, IndexEntry)) -> bool {
+        self.log_id(id.index) == Some(id) && self.get(id.index) == Some(entry)
+    }
+
     /// # Panics
-    /// When it does not follow.
-    pub fn push(&mut self, log_id: LogId, entry: Entry) {
+    /// If the frame does not follow the last frame.
+    pub fn push(&mut self, log_id: LogId, entry: IndexEntry) {
         let end = self.end();
         assert_eq!(log_id.index, self.next_index(), "frame {log_id} does not follow {:?}", end.previous);
         let last_term = end.previous.map(|previous| previous.term);
@@ -636,25 +589,23 @@ impl Index {
         self.entries.push_back(entry);
     }
 
-    /// Says where a queued frame was written.
     pub fn set_position(&mut self, index: LogIndex, position: JournalPosition) {
         let slot = self.slot(index).expect("a frame being written is in the index");
         self.entries[slot].position = position;
     }
 
-    /// Forgets everything after `last`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         let kept = LogEnd { previous: last, chain: 0 }.next_index().0 - self.first_index().0;
-        self.entries.truncate(usize::try_from(kept).expect("no more than there are"));
+        self.entries.truncate(usize::try_from(kept).expect("within the index"));
         while self.terms.back().is_some_and(|(first, _)| last.is_none_or(|last| *first > last.index)) {
             self.terms.pop_back();
         }
     }
 
-    /// Forgets everything up to the frame before the new first one.
+    /// Forgets the frames before `start`.
     pub fn purge(&mut self, start: LogEnd) {
         let gone = start.next_index().0 - self.first_index().0;
-        self.entries.drain(..usize::try_from(gone).expect("no more than there are"));
+        self.entries.drain(..usize::try_from(gone).expect("within the index"));
         self.start = start;
         while self.terms.len() > 1 && self.terms[1].0 <= start.next_index() {
             self.terms.pop_front();
@@ -665,10 +616,13 @@ impl Index {
     }
 }
 
+/// The newest frames, for replication, for applying, and for reading frames that are not yet written.
+///
+/// Cached frames are consecutive and end with the last appended frame. Only durable frames are evicted.
+#[derive(Default)]
 pub(super) struct Cache {
     frames: VecDeque<Frame>,
     bytes: usize,
-    /// In bytes of whole frames.
     bound_bytes: usize,
 }
 
@@ -677,7 +631,6 @@ impl Cache {
         Self { frames: VecDeque::new(), bytes: 0, bound_bytes }
     }
 
-    /// The index of the oldest cached frame.
     pub fn first_index(&self) -> Option<LogIndex> {
         self.frames.front().map(|frame| frame.log_id().index)
     }
@@ -692,21 +645,19 @@ impl Cache {
         self.frames.get(usize::try_from(slot).ok()?)
     }
 
-    /// Drops all frames from `first_gone` on: they were cut.
     pub fn truncate_from(&mut self, first_gone: LogIndex) {
         while let Some(frame) = self.frames.pop_back_if(|frame| frame.log_id().index >= first_gone) {
             self.bytes -= frame.frame_bytes();
         }
     }
 
-    /// Drops all frames below `first_kept`: they were purged.
     pub fn drop_below(&mut self, first_kept: LogIndex) {
         while let Some(frame) = self.frames.pop_front_if(|frame| frame.log_id().index < first_kept) {
             self.bytes -= frame.frame_bytes();
         }
     }
 
-    /// Comes back under the bound, at the cost of the oldest durable frames. `durable` is the last durable index.
+    /// Evicts the oldest frames up to `durable` until the cache fits its bound.
     pub fn evict(&mut self, durable: Option<LogIndex>) {
         while self.bytes > self.bound_bytes {
             let Some(frame) = self.frames.pop_front_if(|frame| Some(frame.log_id().index) <= durable) else { return };

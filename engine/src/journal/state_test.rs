@@ -7,7 +7,7 @@ use calamus_disk::ids::LogId;
 fn filled() -> Index {
     let mut index = Index::new(LogEnd { previous: Some(LogId::new(1, 9)), chain: 90 });
     for (term, at) in [(1, 10), (1, 11), (3, 12), (3, 13), (7, 14)] {
-        index.push(LogId::new(term, at), Entry { position: JournalPosition(at * 64), chain: at * 10, bytes: 72 });
+        index.push(LogId::new(term, at), IndexEntry { position: JournalPosition(at * 64), chain: at * 10, bytes: 72 });
     }
     index
 }
@@ -27,20 +27,20 @@ fn terms_chains_and_ends() {
     index.truncate_after(Some(LogId::new(3, 12)));
     assert_eq!(index.end(), index.start());
     assert_eq!(index.log_id(LogIndex(13)), None);
-    index.push(LogId::new(4, 13), Entry { position: JournalPosition(0), chain: 1, bytes: 72 });
+    index.push(LogId::new(4, 13), IndexEntry { position: JournalPosition(0), chain: 1, bytes: 72 });
     assert_eq!(index.log_id(LogIndex(13)), Some(LogId::new(4, 13)));
 }
 
 #[test]
 #[should_panic(expected = "does not follow")]
-fn a_gap_is_a_broken_invariant() {
-    filled().push(LogId::new(7, 16), Entry { position: JournalPosition(0), chain: 0, bytes: 72 });
+fn a_gap_panics() {
+    filled().push(LogId::new(7, 16), IndexEntry { position: JournalPosition(0), chain: 0, bytes: 72 });
 }
 
 #[test]
 #[should_panic(expected = "is below that of")]
-fn a_term_never_goes_down() {
-    filled().push(LogId::new(6, 15), Entry { position: JournalPosition(0), chain: 0, bytes: 72 });
+fn a_lower_term_panics() {
+    filled().push(LogId::new(6, 15), IndexEntry { position: JournalPosition(0), chain: 0, bytes: 72 });
 }
 
 fn cache_of(indexes: std::ops::Range<u64>, bound_bytes: usize) -> Cache {
@@ -66,7 +66,7 @@ fn evicts_the_oldest_durable_frames_only() {
 }
 
 #[test]
-fn cut_and_purge() {
+fn cache_follows_truncation_and_purge() {
     let mut cache = cache_of(5..10, 1 << 20);
     cache.truncate_from(LogIndex(8));
     cache.drop_below(LogIndex(6));

@@ -1,4 +1,4 @@
-//! What waits together, what hangs, what fails.
+//! Group commit, hanging syncs, failures and closing.
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
@@ -22,7 +22,7 @@ fn wait(outcome: &Receiver<Result<(), StorageError>>) {
     outcome.recv().expect("the callback runs").expect("durable");
 }
 
-/// Waits until the journal's thread has taken what is queued.
+/// Waits until `holds` is true.
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = std::time::Instant::now();
     while !holds() {
@@ -31,7 +31,7 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Lets syncs hang until it is dropped: also when a check fails, else closing the journal would wait for ever.
+/// Blocks syncs until dropped. Dropping it during a panic lets the journal close.
 struct Hang<'a>(&'a LosingDisk);
 
 impl<'a> Hang<'a> {
@@ -48,7 +48,7 @@ impl Drop for Hang<'_> {
 }
 
 #[test]
-fn all_that_wait_share_one_write_and_one_sync() {
+fn queued_appends_share_one_write_and_one_sync() {
     let folder = tempfile::tempdir().expect("a folder");
     let losing = LosingDisk::new();
     let counting = CountingDisk::new(Arc::new(losing.clone()));
@@ -68,7 +68,7 @@ fn all_that_wait_share_one_write_and_one_sync() {
     drop(hang);
     wait(&first);
     second.iter().for_each(wait);
-    // Closed, so that the thread attests nothing any more between one reading and the next.
+    // Close first, so that no attest changes the counters while they are read.
     journal.close();
     let counts = counting.snapshot() - before;
     let attests = journal.stats().attests;
@@ -79,9 +79,9 @@ fn all_that_wait_share_one_write_and_one_sync() {
     assert_eq!((journal.pending_bytes(), journal.oldest_pending()), (0, None));
 }
 
-/// Frames in a group that is being written, in the queue, and cut while there: gone at once, and for good.
+/// Truncation removes queued and in-flight frames at once and permanently.
 #[test]
-fn a_cut_overtakes_what_is_being_written() {
+fn a_truncation_removes_frames_in_flight() {
     let folder = tempfile::tempdir().expect("a folder");
     let losing = LosingDisk::new();
     let counting = CountingDisk::new(Arc::new(losing.clone()));
@@ -103,7 +103,7 @@ fn a_cut_overtakes_what_is_being_written() {
     }
     let expected = journal.read(LogIndex(0), LogIndex(99), 1 << 20).expect("read");
     assert_eq!(expected.len(), 4);
-    // When the group that is being written is durable, its frame 2 is, but that is not the frame 2 of now.
+    // The group in flight makes the old frame 2 durable, not its replacement.
     let (seen, durable_between) = channel();
     let watched = journal.clone();
     let first_outcome = waiting.remove(0);
@@ -120,9 +120,9 @@ fn a_cut_overtakes_what_is_being_written() {
     assert_eq!(journal.read(LogIndex(0), LogIndex(99), 1 << 20).expect("read"), expected);
 }
 
-/// A cut to the very end of a segment waits; a purge up to there would leave the journal without its place.
+/// A truncation to the end of a segment is pending. Purging that segment would remove its target.
 #[test]
-fn nothing_is_purged_while_a_cut_waits() {
+fn nothing_is_purged_while_a_truncation_is_pending() {
     let folder = tempfile::tempdir().expect("a folder");
     let losing = LosingDisk::new();
     let options = small(JournalMode::Threaded);
@@ -143,7 +143,7 @@ fn nothing_is_purged_while_a_cut_waits() {
 }
 
 #[test]
-fn a_killed_process_loses_only_what_no_callback_promised() {
+fn a_kill_loses_only_unacknowledged_frames() {
     let folder = tempfile::tempdir().expect("a folder");
     let losing = LosingDisk::new();
     let options = small(JournalMode::Threaded);
@@ -163,7 +163,7 @@ fn a_killed_process_loses_only_what_no_callback_promised() {
     wait(&lost);
 }
 
-/// Which callback ran, and whether it heard of success; in the order they ran.
+/// The callbacks that ran, in order, and whether each reported success.
 type Noted = Arc<Mutex<Vec<(&'static str, bool)>>>;
 
 /// Callbacks that note their outcomes.
@@ -224,8 +224,8 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
     assert_eq!(*noted.lock().expect("sound"), expected, "no callback runs twice");
 }
 
-/// A sync fails, the operator starts the node again, and it may fail once more while the journal is opened; then it is
-/// open, and the power goes.
+/// A sync fails and the node restarts. Another sync may fail during opening. After a successful opening, the power
+/// fails.
 #[test]
 fn a_failed_sync_does_not_become_a_success_by_opening_again() {
     let (options, directory) = (small(JournalMode::Inline), Path::new("/journal"));
@@ -236,9 +236,9 @@ fn a_failed_sync_does_not_become_a_success_by_opening_again() {
             let journal = Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
             wait(&append(&journal, &[20_000]));
             wait(&append(&journal, &[20_000]));
-            journal.purge(LogIndex(0)).expect("nothing goes, and a spare is made");
+            journal.purge(LogIndex(0)).expect("purges nothing, but creates a spare");
             disk.fail_next_sync();
-            append(&journal, lengths).recv().expect("the callback runs").expect_err("told to fail");
+            append(&journal, lengths).recv().expect("the callback runs").expect_err("injected failure");
             for _ in 0..failures_of_opening {
                 disk = disk.kill();
                 disk.fail_next_sync();
@@ -259,20 +259,20 @@ fn a_failed_job_stops_the_journal() {
     let journal =
         Journal::create(Arc::new(SimDisk::new(1)), Path::new("/j"), EMPTY, small(JournalMode::Inline)).expect("create");
     let (callback, outcome) = done();
-    let failure = StorageError::corrupted("/vote", 0, "told to fail");
+    let failure = StorageError::corrupted("/vote", 0, "injected failure");
     journal.run_in_order(Box::new(move || Err(failure)), callback).expect("queued");
     assert!(outcome.recv().expect("the callback runs").is_err());
     assert!(journal.append(Vec::new(), done().0).is_err());
 }
 
 #[test]
-fn a_panicking_job_fails_its_own_callback_and_those_behind_it() {
+fn a_panicking_job_fails_its_own_callback_and_later_callbacks() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk: Arc<dyn Disk> = Arc::new(LosingDisk::new());
     let journal = Journal::create(disk, folder.path(), EMPTY, small(JournalMode::Threaded)).expect("create");
     let (go, gate) = channel::<()>();
     let job = Box::new(move || {
-        gate.recv().expect("the test lets it go");
+        gate.recv().expect("the test releases the job");
         panic!("a broken invariant, for the test");
     });
     let (callback, own) = done();
@@ -280,7 +280,7 @@ fn a_panicking_job_fails_its_own_callback_and_those_behind_it() {
     let waiting = append(&journal, &[1]);
     go.send(()).expect("it waits");
     for outcome in [own, waiting] {
-        let error = outcome.recv().expect("the callback runs").expect_err("nobody does it");
+        let error = outcome.recv().expect("the callback runs").expect_err("the journal has stopped");
         assert!(error.to_string().contains("panicked"), "{error}");
     }
     journal.close();
@@ -293,7 +293,7 @@ fn a_full_disk_stops_the_journal_where_a_new_segment_is_needed() {
         Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, small(JournalMode::Inline)).expect("create");
     disk.set_space_limit(Some(64 << 10));
     wait(&append(&journal, &[30_000]));
-    let error = append(&journal, &[40_000]).recv().expect("the callback runs").expect_err("no room");
+    let error = append(&journal, &[40_000]).recv().expect("the callback runs").expect_err("no space");
     assert!(error.is_no_space(), "{error}");
     let names = disk.list_dir(Path::new("/j")).expect("list");
     assert_eq!(names, ["00000000000000000001.seg"], "no half-made spare stays");
@@ -304,9 +304,9 @@ fn a_full_disk_stops_the_journal_where_a_new_segment_is_needed() {
     wait(&append(&journal, &[40_000]));
 }
 
-/// With room for two segments, the third spare cannot be made; what is purged meanwhile takes its place.
+/// The disk fits only two segments, so purged segments must serve as spares.
 #[test]
-fn a_spare_that_cannot_be_made_does_not_keep_purged_segments_back() {
+fn recycling_continues_when_no_spare_can_be_created() {
     let disk = SimDisk::new(1);
     let journal =
         Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, small(JournalMode::Threaded)).expect("create");
@@ -314,7 +314,7 @@ fn a_spare_that_cannot_be_made_does_not_keep_purged_segments_back() {
     for index in 0..8 {
         wait(&append(&journal, &[30_000]));
         if index > 1 {
-            // Two frames fill a segment: all but the one being written may go.
+            // Two frames fill a segment, so all earlier segments can be purged.
             journal.purge(LogIndex(index - 1)).expect("purge");
             until("the purged segment is a spare", || journal.stats().spares + journal.stats().segments == 2);
         }
@@ -325,7 +325,7 @@ fn a_spare_that_cannot_be_made_does_not_keep_purged_segments_back() {
 }
 
 #[test]
-fn options_and_places_that_cannot_be() {
+fn create_rejects_bad_sizes_and_existing_journals() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let create = |segment_bytes| {
         let options = JournalOptions { segment_bytes, ..small(JournalMode::Inline) };
@@ -333,13 +333,13 @@ fn options_and_places_that_cannot_be() {
     };
     for segment_bytes in [0, 63 << 10, (64 << 10) + 1, 1 << 41] {
         let error = create(segment_bytes).expect_err("no size");
-        assert!(error.to_string().contains("no segment size"), "{error}");
+        assert!(error.to_string().contains("invalid segment size"), "{error}");
     }
     create(64 << 10).expect("a size");
     assert!(create(64 << 10).expect_err("there is one").to_string().contains("already"));
 }
 
-/// Closing while a spare is being made: neither is waited for, and what is queued is still written.
+/// Closing abandons an unfinished spare, but still writes the queued frames.
 #[test]
 fn closing_does_not_wait_for_spares() {
     for round in 0..20 {
@@ -366,7 +366,7 @@ fn a_callback_that_runs_on_a_caller_may_close_the_journal() {
     let losing = LosingDisk::new();
     let options = JournalOptions { segment_bytes: 1 << 20, ..small(JournalMode::Threaded) };
     let journal = Journal::create(Arc::new(losing.clone()), folder.path(), EMPTY, options).expect("create");
-    let (closed, hears) = channel();
+    let (closed, closer) = channel();
     let closing = journal.clone();
     let caller = std::thread::current().id();
     let callback: Done = Box::new(move |outcome| {
@@ -376,7 +376,7 @@ fn a_callback_that_runs_on_a_caller_may_close_the_journal() {
     });
     journal.queue_append(frames_after(end_of(&journal), 1, &[10]), callback).expect("queued");
     journal.work_off(super::Who::Caller);
-    assert_eq!(hears.recv().expect("the callback runs"), caller, "nobody else was told to do it");
+    assert_eq!(closer.recv().expect("the callback runs"), caller, "the caller drains the queue");
     assert!(journal.sync().is_err(), "it is closed");
     drop(journal);
     let (_, scan) = Journal::open(Arc::new(losing), folder.path(), options).expect("opens");

@@ -1,12 +1,9 @@
-//! All of a journal's directory, read without a change, damage or not: for the tools that look at a stopped node.
+//! Read-only access to the journal of a stopped node, for tools.
 //!
-//! Up to the first damage it is the walk that opening makes ([`super::walk`]). Behind it there is no way to prove that
-//! a frame follows another, but blocks and frames still say what they are: the survey looks at every place where a block
-//! can stand, and goes on from the next that may be a later one. Each stretch that is found so is proven within itself,
-//! by its sums and chain values; what is between two stretches is lost. What the disk refuses to read is damage, too:
-//! from there on it is read in small pieces, so that as little as possible is missed beside it.
-//!
-//! A read-only walk over a journal's directory, for the command line.
+//! [`frames`] and [`inspect`] stop at the first damage. [`survey`] continues: it searches every unit for a plausible
+//! later block and resumes there. Each stretch that it finds is verified by its own checksums and chain values, but
+//! nothing proves that it follows the previous stretch. Unreadable bytes count as damage too. After a read error, the
+//! survey reads small pieces so that it misses as little as possible.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +17,7 @@ use crate::journal::format::{
     FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd,
     SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_number, segment_path, span, spare_number,
 };
-use crate::journal::walk::{Damage, NoHeader, WINDOW_BYTES, Walker, Window, open_segment};
+use crate::journal::walk::{JournalDamage, NoHeader, WINDOW_BYTES, Walker, Window, open_segment};
 
 /// A segment's file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,13 +31,13 @@ pub struct SegmentInfo {
     pub bytes: u64,
     /// Its header, or what is wrong with it.
     pub header: Result<SegmentHeader, String>,
-    /// The frames that were read in it.
+    /// The number of readable frames in it.
     pub frames: u64,
-    /// The first of them, and the last.
+    /// The first and last of those frames.
     pub range: Option<(LogId, LogId)>,
 }
 
-/// A file that was made ahead, or is to be used again. It holds nothing of value.
+/// A spare segment file. It holds no live data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct SpareInfo {
@@ -58,32 +55,31 @@ pub struct Survey {
     pub segments: Vec<SegmentInfo>,
     /// The spares.
     pub spares: Vec<SpareInfo>,
-    /// The frame before the first one; `None` if no header says it.
+    /// The end of the log before the first frame; `None` if the first segment header is bad.
     pub first: Option<LogEnd>,
-    /// The last frame before any damage, and how many there are up to it.
+    /// The last frame before any damage.
     pub last: Option<LogId>,
-    /// How many frames there are before any damage.
+    /// The number of frames before any damage.
     pub frames: u64,
-    /// How many frames can be read behind damage.
+    /// The number of readable frames after the first damage.
     pub frames_behind_damage: u64,
-    /// The highest commit index that a frame before any damage names.
+    /// The highest commit index in any frame before the first damage.
     pub commit: Option<LogIndex>,
     /// Where the last frame before any damage ends.
     pub end: JournalPosition,
-    /// Up to where blocks say that everything was durable, as far as they were read before any damage.
+    /// The highest position attested by a block before the first damage.
     pub attested: JournalPosition,
-    /// Bytes of an unfinished group at the end: what a crash left, and no damage.
+    /// The size of an unfinished group at the end. This is normal after a crash.
     pub unfinished_bytes: u64,
-    /// What was durable once and is not what was written, in order.
-    pub damage: Vec<Damage>,
+    /// All damage, in journal order.
+    pub damage: Vec<JournalDamage>,
 }
 
-/// Reads all of the journal in `directory`. `each` sees every frame that can be read, in order, and whether all frames
-/// before it could be read too.
+/// Reads the whole journal in `directory`. Calls `each` for every readable frame, in order. Its last argument is
+/// whether all earlier frames were readable too.
 ///
 /// # Errors
-/// Those of the disk: of a directory that cannot be listed, or a file that cannot be opened. What cannot be read is
-/// damage.
+/// If the directory cannot be listed or a file cannot be opened. Read errors are reported as damage.
 pub fn survey(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -94,23 +90,19 @@ pub fn survey(
     let Some(lowest) = found.segments.first() else { return Ok(found) };
     let from = match Walker::new(disk.clone(), directory) {
         Ok(walker) => walk(walker, &mut found, each)?,
-        Err(StorageError::Corrupted { file, offset, what }) => {
-            let from = ((lowest.number, SEGMENT_HEADER_BYTES), (0, 0));
-            let (position, index) = (JournalPosition(0), LogIndex(0));
-            found.damage.push(Damage { position, file, offset, index, what });
-            Some(from)
-        }
         Err(error) => {
-            let (position, index, file) = (JournalPosition(0), LogIndex(0), lowest.file.clone());
-            let what = unreadable(error)?;
-            found.damage.push(Damage { position, file, offset: 0, index, what });
+            let (file, offset, what) = match error {
+                StorageError::Corrupted { file, offset, what } => (file, offset, what),
+                error => (lowest.file.clone(), 0, unreadable(error)?),
+            };
+            found.damage.push(JournalDamage { position: JournalPosition(0), file, offset, index: LogIndex(0), what });
             Some(((lowest.number, SEGMENT_HEADER_BYTES), (0, 0)))
         }
     };
     let whole = found.segments.iter().find_map(|segment| segment.header.as_ref().ok());
     let geometry = whole.map(|header| Geometry { segment_bytes: header.segment_bytes });
     if let (Some((from, current)), Some(geometry)) = (from, geometry) {
-        Behind { disk: &**disk, directory, geometry, found: &mut found, each, current, last: None }.go_on(from)?;
+        Resync { disk: &**disk, directory, geometry, found: &mut found, each, current, last: None }.search(from)?;
     }
     Ok(found)
 }
@@ -137,15 +129,15 @@ fn list(disk: &dyn Disk, directory: &Path, found: &mut Survey) -> Result<(), Sto
     Ok(())
 }
 
-/// Where to go on: segment and offset; epoch and number of what was walked over.
-type From = ((u64, u64), (u64, u64));
+/// (segment, offset) to resume at, and (epoch, number) of the last accepted block.
+type ResumePoint = ((u64, u64), (u64, u64));
 
-/// Walks to the end, or to the first damage: then it returns where to look further.
+/// Walks to the end or to the first damage. After damage, returns where to resume.
 fn walk(
     mut walker: Walker,
     found: &mut Survey,
     each: &mut dyn FnMut(&Frame, JournalPosition, bool),
-) -> Result<Option<From>, StorageError> {
+) -> Result<Option<ResumePoint>, StorageError> {
     let geometry = walker.geometry;
     found.first = Some(walker.last);
     loop {
@@ -155,8 +147,8 @@ fn walk(
             Err(error) => {
                 found.damage.push(walker.damage_here(unreadable(error)?));
                 (found.end, found.attested) = (geometry.position(walker.tail.0, walker.tail.1), walker.attested);
-                // The block of a group may have been read, and what is behind it not.
-                let (place, (epoch, number)) = walker.behind_damage();
+                // The walker may have counted a group whose frames it could not read.
+                let (place, (epoch, number)) = walker.resume_point();
                 return Ok(Some((place, (epoch, number.saturating_sub(1)))));
             }
         };
@@ -175,10 +167,10 @@ fn walk(
     };
     found.attested = walker.attested;
     found.damage.push(damage);
-    Ok(Some(walker.behind_damage()))
+    Ok(Some(walker.resume_point()))
 }
 
-/// What the disk says of bytes that it does not read; other errors are errors.
+/// Describes a read error as damage, and passes other errors on.
 fn unreadable(error: StorageError) -> Result<String, StorageError> {
     match error {
         StorageError::Io { operation: "read", message, .. } => Ok(format!("it cannot be read: {message}")),
@@ -191,15 +183,15 @@ impl Survey {
     fn note(&mut self, geometry: Geometry, frame: &Frame, position: JournalPosition) {
         let (number, _) = geometry.place(position);
         let segment = self.segments.iter_mut().find(|segment| segment.number == number);
-        let segment = segment.expect("a frame stands in a segment that was listed");
+        let segment = segment.expect("a frame is in a listed segment");
         segment.frames += 1;
         let first = segment.range.map_or(frame.log_id(), |(first, _)| first);
         segment.range = Some((first, frame.log_id()));
     }
 }
 
-/// The search behind damage.
-struct Behind<'s> {
+/// The search for frames after damage.
+struct Resync<'s> {
     disk: &'s dyn Disk,
     directory: &'s Path,
     geometry: Geometry,
@@ -207,13 +199,13 @@ struct Behind<'s> {
     each: &'s mut dyn FnMut(&Frame, JournalPosition, bool),
     /// Epoch and number of the last block.
     current: (u64, u64),
-    /// The last frame whose header was read, if nothing is missing between it and the place looked at.
+    /// The end of the last frame header read, unless a gap has followed it.
     last: Option<LogEnd>,
 }
 
-impl Behind<'_> {
-    /// Goes through the rest of a segment, and all later ones.
-    fn go_on(&mut self, from: (u64, u64)) -> Result<(), StorageError> {
+impl Resync<'_> {
+    /// Searches from (segment, offset) to the end of the last segment.
+    fn search(&mut self, from: (u64, u64)) -> Result<(), StorageError> {
         let numbers: Vec<u64> = self.found.segments.iter().map(|segment| segment.number).collect();
         for segment in numbers.into_iter().filter(|number| *number >= from.0) {
             let path = segment_path(self.directory, segment);
@@ -242,16 +234,14 @@ impl Behind<'_> {
         Ok(())
     }
 
-    /// Looks at one place; returns the next.
+    /// Examines one offset and returns the next.
     fn step(&mut self, window: &mut Window, segment: u64, offset: u64) -> Result<u64, StorageError> {
         let bytes = window.bytes(offset, GROUP_BLOCK_BYTES as u64)?;
         let block = GroupBlock::decode(&bytes, self.geometry.position(segment, offset));
         let Some(block) = block.filter(|block| self.may_follow(block)) else { return Ok(offset + UNIT_BYTES) };
         match block.kind {
             GroupKind::Attest => {}
-            GroupKind::Cut => {
-                (self.current, self.last) = ((block.epoch, block.number), None);
-            }
+            GroupKind::Cut => (self.current, self.last) = ((block.epoch, block.number), None),
             GroupKind::Append => {
                 self.current = (block.epoch, block.number);
                 return self.group(window, segment, offset, &block);
@@ -261,14 +251,14 @@ impl Behind<'_> {
     }
 
     fn may_follow(&self, block: &GroupBlock) -> bool {
-        let anything_goes = self.current == (0, 0);
+        let no_block_yet = self.current == (0, 0);
         block.epoch >= self.current.0
             && block.number > self.current.1
-            && (anything_goes || block.is_near(self.current.0, self.current.1))
+            && (no_block_yet || block.is_near(self.current.0, self.current.1))
             && block.end <= self.geometry.position(block.position.0 / self.geometry.segment_bytes + 1, 0)
     }
 
-    /// Goes through the frames of a group, and returns where it ends.
+    /// Reads the frames of a group and returns its end offset.
     fn group(&mut self, window: &mut Window, segment: u64, at: u64, block: &GroupBlock) -> Result<u64, StorageError> {
         let end = at + (block.end.0 - block.position.0).max(UNIT_BYTES);
         let mut offset = at + UNIT_BYTES;
@@ -285,8 +275,9 @@ impl Behind<'_> {
             let header = match header {
                 Ok(header) if fits(&header) => header,
                 bad => {
-                    let what =
-                        bad.err().map_or_else(|| "it is not the frame of its group".into(), |bad| bad.to_string());
+                    let what = bad
+                        .err()
+                        .map_or_else(|| "the frame does not belong to its group".into(), |bad| bad.to_string());
                     self.lost(segment, offset, index, format!("{what}; of its group, {} frames are lost", left + 1));
                     self.last = None;
                     return Ok(end);
@@ -305,7 +296,7 @@ impl Behind<'_> {
         Ok(end)
     }
 
-    /// A frame that can be read. Those before the damage were seen already.
+    /// Reports a readable frame, unless the walk has already done so.
     fn frame(&mut self, frame: &Frame, position: JournalPosition) {
         if Some(frame.log_id().index) > self.found.last.map(|last| last.index) {
             self.found.frames_behind_damage += 1;
@@ -316,10 +307,9 @@ impl Behind<'_> {
 
     fn lost(&mut self, segment: u64, offset: u64, index: LogIndex, what: String) {
         let (position, file) = (self.geometry.position(segment, offset), segment_path(self.directory, segment));
-        // The walk has told of the first.
-        let told = self.found.damage.iter().any(|damage| (&damage.file, damage.offset) == (&file, offset));
-        if !told {
-            self.found.damage.push(Damage { position, file, offset, index, what });
+        // The walk has already reported the first damage.
+        if !self.found.damage.iter().any(|damage| (&damage.file, damage.offset) == (&file, offset)) {
+            self.found.damage.push(JournalDamage { position, file, offset, index, what });
         }
     }
 
@@ -336,11 +326,11 @@ impl Behind<'_> {
 pub struct FrameInfo {
     /// The log id.
     pub log_id: LogId,
-    /// What the payload is.
+    /// The kind of payload.
     pub kind: FrameKind,
     /// The commit index in its header.
     pub commit: Option<LogIndex>,
-    /// Where it stands, on this node.
+    /// Its position in this node's journal.
     pub position: JournalPosition,
     /// Its length, in bytes.
     pub bytes: usize,
@@ -349,7 +339,7 @@ pub struct FrameInfo {
 }
 
 impl FrameInfo {
-    /// What is listed of a frame that stands at `position`.
+    /// Describes the frame at `position`.
     #[must_use]
     pub fn of(frame: &Frame, position: JournalPosition) -> Self {
         Self {
@@ -372,11 +362,10 @@ pub fn frame_hash(frame: &Frame) -> u64 {
     hasher.digest()
 }
 
-/// Reads all frames of the journal in `directory`, verified, with their places, without writing anything. Damage comes
-/// as the last item, as an error.
+/// Iterates over the verified frames in `directory` and their positions. Damage ends the iteration with an error.
 ///
 /// # Errors
-/// Those of the disk, and a first segment whose header cannot be read.
+/// I/O errors, or a bad header in the first segment.
 pub fn frames(
     disk: Arc<dyn Disk>,
     directory: &Path,
@@ -387,21 +376,13 @@ pub fn frames(
         if over {
             return None;
         }
-        match walker.next_frame() {
-            Ok(Some(found)) => Some(Ok(found)),
-            Ok(None) => {
-                over = true;
-                walker.ending().damage.as_ref().map(|damage| Err(damage.error()))
-            }
-            Err(error) => {
-                over = true;
-                Some(Err(error))
-            }
-        }
+        let next = walker.next_frame().transpose();
+        over = !matches!(next, Some(Ok(_)));
+        next.or_else(|| walker.ending().damage.as_ref().map(|damage| Err(damage.error())))
     }))
 }
 
-/// Lists all frames as [`frames`] reads them.
+/// Like [`frames`], but yields a summary of each frame.
 ///
 /// # Errors
 /// As [`frames`].

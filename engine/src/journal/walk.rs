@@ -1,12 +1,9 @@
-//! Walks a journal's segments from the first kept frame to the end, verifying everything. Used by the opening scan and
-//! by the read-only inspection; it writes nothing. The rules it follows are argued in [`super`].
+//! Walks a journal from its first retained frame to its end, verifying everything and writing nothing.
 //!
-//! Looks behind a place where the journal cannot be read on, for a block that could only have been written after what
-//! stood there was durable.
-//!
-//! Reading a segment in pieces, for whoever goes through it from one end to the other.
+//! Opening and the read-only tools both use this walk. [`super`] explains its rules.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,24 +19,24 @@ use crate::journal::format::{
 };
 use crate::journal::state::Segment;
 
-/// Damage: bytes that were durable once and are not what was written.
+/// Journal bytes that were once durable and have since changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Damage {
-    /// Where the first bad bytes stand.
+pub struct JournalDamage {
+    /// The position of the first bad bytes.
     pub position: JournalPosition,
     /// The segment's file.
     pub file: PathBuf,
-    /// Where in the file, in bytes.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// The index of the first frame that is lost.
+    /// The index of the first lost frame.
     pub index: LogIndex,
-    /// What is wrong, and how it is known that it was right once.
+    /// The defect, and the evidence that the bytes were durable.
     pub what: String,
 }
 
-impl Damage {
-    /// As an error.
+impl JournalDamage {
+    /// Converts the damage to an error.
     #[must_use]
     pub fn error(&self) -> StorageError {
         StorageError::corrupted(&self.file, self.offset, format!("{} (from frame {} on)", self.what, self.index))
@@ -49,18 +46,18 @@ impl Damage {
 /// Where and why a walk ended.
 #[derive(Clone, Debug)]
 pub(super) struct Ending {
-    /// Set if what ends here was durable once.
-    pub damage: Option<Damage>,
-    /// Bytes of the unfinished group, as far as its block can still be read.
+    /// Set if the bytes at the end were once durable.
+    pub damage: Option<JournalDamage>,
+    /// The size of the unfinished group, if its block is readable.
     pub unfinished_bytes: u64,
-    /// The highest cut epoch and group number seen anywhere.
+    /// The highest epoch and group number seen anywhere.
     pub epoch: u64,
     pub number: u64,
 }
 
 /// The group being walked.
 #[derive(Clone, Copy)]
-struct OpenGroup {
+struct CurrentGroup {
     frames_left: u32,
     end_offset: u64,
     /// Of the last frame.
@@ -76,11 +73,11 @@ pub(super) struct Walker {
     pub geometry: Geometry,
     /// The segments entered so far.
     pub segments: VecDeque<Segment>,
-    /// The last frame walked over.
+    /// The end of the log verified so far.
     pub last: LogEnd,
-    /// Where it ends: segment and offset in it.
+    /// The segment and offset where the last frame ends.
     pub tail: (u64, u64),
-    /// What the block of the last frame, or a later cut, attests; the first segment's begin without one.
+    /// The position attested by the last frame's group or a later truncation block. Initially the start of the journal.
     pub attested: JournalPosition,
     window: Window,
     headers: Window,
@@ -88,8 +85,8 @@ pub(super) struct Walker {
     offset: u64,
     number: u64,
     epoch: u64,
-    group: Option<OpenGroup>,
-    /// Where the block of the group that was entered last stands, in the segment walked to.
+    group: Option<CurrentGroup>,
+    /// The segment offset of the current group's block.
     group_start: u64,
     ending: Option<Ending>,
 }
@@ -97,17 +94,16 @@ pub(super) struct Walker {
 /// Why a segment has no header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct NoHeader {
-    /// What is wrong.
     pub what: String,
-    /// Whether it was never written: the file has its length and its header is zeros. A file has both before it gets a
-    /// segment's name, and a header is written within one sector: anything else is damage.
+    /// The header was never written: it is all zeros, and the file has its full length. Any other defect is damage,
+    /// because a file is zeroed before it becomes a segment, and headers are written atomically.
     pub is_fresh: bool,
 }
 
 /// An open segment and its header, or what is wrong with it.
 type WithHeader = (Arc<dyn DiskFile>, Result<SegmentHeader, NoHeader>);
 
-/// Opens a segment, of `expected` bytes if that is known.
+/// Opens a segment and checks its length against `expected`, or else against its header.
 pub(super) fn open_segment(disk: &dyn Disk, path: &Path, expected: Option<u64>) -> Result<WithHeader, StorageError> {
     let file = disk.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; SEGMENT_HEADER_BYTES as usize];
@@ -128,16 +124,15 @@ pub(super) fn open_segment(disk: &dyn Disk, path: &Path, expected: Option<u64>) 
 }
 
 impl Walker {
-    /// Stands before the first frame of the lowest segment.
+    /// Starts before the first frame of the lowest segment.
     ///
     /// # Errors
-    /// Without a segment, or with a bad header on the first: then nothing can be said of what follows.
+    /// If there is no segment, or the first segment has a bad header.
     pub fn new(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StorageError> {
         let mut numbers: Vec<u64> = disk.list_dir(directory)?.iter().filter_map(|name| segment_number(name)).collect();
         numbers.sort_unstable();
         let Some(first) = numbers.first().copied() else {
-            let missing = std::io::Error::new(std::io::ErrorKind::NotFound, "no journal segment is there");
-            return Err(StorageError::io(directory, 0, "open", &missing));
+            return Err(StorageError::with_kind(directory, "open", ErrorKind::NotFound, "no journal segment exists"));
         };
         let path = segment_path(directory, first);
         let (file, header) = open_segment(&*disk, &path, None)?;
@@ -167,7 +162,7 @@ impl Walker {
         })
     }
 
-    /// The next frame and its position; `None` at the end, whatever ends there.
+    /// The next frame and its position. Returns `None` at the end of the journal or at damage.
     pub fn next_frame(&mut self) -> Result<Option<(Frame, JournalPosition)>, StorageError> {
         while self.ending.is_none() {
             let Some(group) = self.group else {
@@ -206,21 +201,20 @@ impl Walker {
         self.geometry.position(self.segment, self.offset)
     }
 
-    /// The place that the walk has come to as one that is damaged, for this reason.
-    pub fn damage_here(&self, what: String) -> Damage {
+    /// Describes damage at the current position.
+    pub fn damage_here(&self, what: String) -> JournalDamage {
         let file = segment_path(&self.directory, self.segment);
-        Damage { position: self.position(), file, offset: self.offset, index: self.last.next_index(), what }
+        JournalDamage { position: self.position(), file, offset: self.offset, index: self.last.next_index(), what }
     }
 
-    /// Where to look for frames behind the damage at which the walk has ended: segment and offset, the epoch, and the
-    /// number of the group before.
-    pub fn behind_damage(&self) -> ((u64, u64), (u64, u64)) {
+    /// Where to resume searching after damage: (segment, offset) and (epoch, number of the previous group).
+    pub fn resume_point(&self) -> ((u64, u64), (u64, u64)) {
         let whole = self.group.is_none();
         let (offset, number) = if whole { (self.offset, self.number) } else { (self.group_start, self.number - 1) };
         ((self.segment, offset), (self.epoch, number))
     }
 
-    /// Up to where everything was durable, as far as a block says it: the last one walked over, or an attest at the end.
+    /// The highest attested position, counting an attest block at the end.
     pub fn attested_at_end(&mut self) -> Result<JournalPosition, StorageError> {
         let block = self.block_here()?.filter(|block| block.kind == GroupKind::Attest && block.epoch == self.epoch);
         Ok(block.map_or(self.attested, |block| self.attested.max(block.attested)))
@@ -240,10 +234,10 @@ impl Walker {
         if self.enter_next_segment()? {
             return Ok(());
         }
-        self.end("no group stands where one should", self.offset, 0)
+        self.end("a group is missing", self.offset, 0)
     }
 
-    /// The group block at the place walked to, if there is one.
+    /// The block at the current position, if it is valid.
     fn block_here(&mut self) -> Result<Option<GroupBlock>, StorageError> {
         let bytes = self.window.bytes(self.offset, GROUP_BLOCK_BYTES as u64)?;
         Ok(GroupBlock::decode(&bytes, self.position()))
@@ -269,16 +263,15 @@ impl Walker {
             && block.end <= limit
     }
 
-    /// Goes on behind a group's block, unless the headers there are not those of its frames and nothing attests them: then
-    /// it was torn, and what of it is its own is not known.
+    /// Enters a group. Ends the walk instead if the group is torn: it has a bad frame header that no witness attests.
     fn enter_group(&mut self, block: &GroupBlock) -> Result<(), StorageError> {
         let end_offset = self.offset + (block.end.0 - block.position.0);
         let (frames_left, chain_low, attested) = (block.frames, block.chain_low, block.attested);
-        let group = OpenGroup { frames_left, end_offset, chain_low, attested };
+        let group = CurrentGroup { frames_left, end_offset, chain_low, attested };
         self.number = block.number;
         if let Some((bad_offset, what)) = self.bad_header(group)? {
             let bad = self.geometry.position(self.segment, bad_offset);
-            if self.look_further(end_offset, bad)?.witness.is_none() {
+            if self.find_witness(end_offset, bad)?.witness.is_none() {
                 return self.end(&what, end_offset, end_offset - self.offset);
             }
         }
@@ -288,10 +281,10 @@ impl Walker {
         Ok(())
     }
 
-    /// Walks over the headers of the group whose block stands here, up to its last frame or to a cut block. Returns the
-    /// offset of the first that is not there, and why not.
-    fn bad_header(&mut self, mut group: OpenGroup) -> Result<Option<(u64, String)>, StorageError> {
-        // A single header is looked at with its frame.
+    /// Checks the current group's frame headers, up to its last frame or a truncation block. Returns the offset and
+    /// defect of the first bad header.
+    fn bad_header(&mut self, mut group: CurrentGroup) -> Result<Option<(u64, String)>, StorageError> {
+        // A single header is checked together with its payload.
         if group.frames_left == 1 {
             return Ok(None);
         }
@@ -314,7 +307,7 @@ impl Walker {
         Ok(None)
     }
 
-    /// A cut never removes what was walked over: it stands at the end of the last frame that stays.
+    /// A truncation block follows the last retained frame, so it never removes a frame that the walk has returned.
     fn step_over_cut(&mut self, block: &GroupBlock) {
         self.group = None;
         self.epoch = block.epoch;
@@ -323,18 +316,18 @@ impl Walker {
         self.offset += UNIT_BYTES;
     }
 
-    fn step_over(&mut self, frame: Frame, group: OpenGroup) -> (Frame, JournalPosition) {
+    fn step_over(&mut self, frame: Frame, group: CurrentGroup) -> (Frame, JournalPosition) {
         let position = self.position();
         self.offset += span(frame.frame_bytes());
-        self.group = Some(OpenGroup { frames_left: group.frames_left - 1, ..group });
-        self.last = LogEnd { previous: Some(frame.log_id()), chain: frame.chain() };
+        self.group = Some(CurrentGroup { frames_left: group.frames_left - 1, ..group });
+        self.last = LogEnd::after(&frame);
         self.tail = (self.segment, self.offset);
         self.attested = group.attested;
         (frame, position)
     }
 
-    /// The frame at the place walked to, or why there is none that follows the last.
-    fn frame_here(&mut self, group: OpenGroup) -> Result<Result<Frame, String>, StorageError> {
+    /// The frame at the current position, or the reason why it does not continue the log.
+    fn frame_here(&mut self, group: CurrentGroup) -> Result<Result<Frame, String>, StorageError> {
         let header = match next_header(&mut self.window, self.offset, self.last, group)? {
             Ok(header) => header,
             Err(what) => return Ok(Err(what)),
@@ -344,8 +337,8 @@ impl Walker {
         Ok(header.with_payload(payload).map_err(|error| error.to_string()))
     }
 
-    /// Goes on in the next segment if it continues exactly what was walked over; ends the walk if that one is damaged.
-    /// `false` if neither.
+    /// Enters the next segment if it continues the log, or ends the walk if that segment is damaged. Returns `false` in
+    /// any other case.
     fn enter_next_segment(&mut self) -> Result<bool, StorageError> {
         let number = self.segment + 1;
         if self.numbers.binary_search(&number).is_err() {
@@ -354,7 +347,9 @@ impl Walker {
         let path = segment_path(&self.directory, number);
         let (file, header) = open_segment(&*self.disk, &path, Some(self.geometry.segment_bytes))?;
         if let Err(NoHeader { what, is_fresh: false }) = header {
-            self.end_before_damaged_segment(path, what)?;
+            let WitnessSearch { epoch, number, .. } = self.find_witness(self.offset, self.position())?;
+            let damage = Some(JournalDamage { file: path, offset: 0, ..self.damage_here(what) });
+            self.ending = Some(Ending { damage, unfinished_bytes: 0, epoch, number });
             return Ok(true);
         }
         let expected = SegmentHeader {
@@ -375,45 +370,23 @@ impl Walker {
         Ok(true)
     }
 
-    /// Ends the walk here: an unfinished group, or damage if a later block attests what stands here.
+    /// Ends the walk here: at damage if there is a witness, otherwise at an unfinished group.
     fn end(&mut self, what: &str, search_from: u64, unfinished_bytes: u64) -> Result<(), StorageError> {
-        let position = self.position();
-        let found = self.look_further(search_from, position)?;
-        let damage = found.witness.map(|witness| Damage {
-            position,
-            file: segment_path(&self.directory, self.segment),
-            offset: self.offset,
-            index: self.last.next_index(),
-            what: format!(
-                "{what}, though group {} at {} attests {}",
-                witness.number, witness.position, witness.attested
-            ),
+        let WitnessSearch { witness, epoch, number } = self.find_witness(search_from, self.position())?;
+        let damage = witness.map(|GroupBlock { number, position, attested, .. }| {
+            self.damage_here(format!("{what}, though group {number} at {position} attests {attested}"))
         });
-        self.ending = Some(Ending { damage, unfinished_bytes, epoch: found.epoch, number: found.number });
+        self.ending = Some(Ending { damage, unfinished_bytes, epoch, number });
         Ok(())
-    }
-
-    /// Ends the walk at the end of a segment, since the next one is damaged: it had its length and its header once.
-    fn end_before_damaged_segment(&mut self, file: PathBuf, what: String) -> Result<(), StorageError> {
-        let position = self.position();
-        let found = self.look_further(self.offset, position)?;
-        let damage = Some(Damage { position, file, offset: 0, index: self.last.next_index(), what });
-        self.ending = Some(Ending { damage, unfinished_bytes: 0, epoch: found.epoch, number: found.number });
-        Ok(())
-    }
-
-    fn look_further(&self, search_from: u64, position: JournalPosition) -> Result<Found, StorageError> {
-        let (from, current) = ((self.segment, search_from), (self.epoch, self.number));
-        look_further(&*self.disk, &self.directory, self.geometry, &self.numbers, from, current, position)
     }
 }
 
-/// The header at `offset`, or why it is not that of the frame of `group` that follows `last`.
+/// The header at `offset`, or the reason why it is not the frame of `group` that follows `last`.
 fn next_header(
     window: &mut Window,
     offset: u64,
     last: LogEnd,
-    group: OpenGroup,
+    group: CurrentGroup,
 ) -> Result<Result<FrameHeader, String>, StorageError> {
     let header = match FrameHeader::parse(&window.bytes(offset, FRAME_HEADER_BYTES as u64)?) {
         Ok(header) => header,
@@ -435,77 +408,68 @@ fn next_header(
     Ok(Ok(header))
 }
 
-/// What was found.
-pub(super) struct Found {
-    /// A block that attests the place in question, if there is one: then the place is damaged.
+pub(super) struct WitnessSearch {
+    /// A block that attests the position in question, which proves damage.
     pub witness: Option<GroupBlock>,
     /// The highest epoch and number of all blocks, and of the walk so far.
     pub epoch: u64,
     pub number: u64,
 }
 
-/// Searches from `from` (segment, offset) through all later segments, at every place a block can stand, and in their
-/// headers.
-///
-/// A block bears witness if it stands where it says, its epoch is not below the current one (a cut would have raised
-/// it), its number is above the current one, both are near enough to be of this journal, and it attests more than
-/// `position`.
-pub(super) fn look_further(
-    disk: &dyn Disk,
-    directory: &Path,
-    geometry: Geometry,
-    segments: &[u64],
-    from: (u64, u64),
-    current: (u64, u64),
-    position: JournalPosition,
-) -> Result<Found, StorageError> {
-    let mut found = Found { witness: None, epoch: current.0, number: current.1 };
-    for segment in segments.iter().copied().filter(|segment| *segment >= from.0) {
-        let mut window =
-            Window::new(disk.open(&segment_path(directory, segment), OpenMode::Read)?, geometry, WINDOW_BYTES);
-        let mut offset = SECOND_ATTEST_OFFSET;
-        let begin = if segment == from.0 { from.1 } else { SEGMENT_HEADER_BYTES };
-        loop {
-            let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
-                // Here a confirmed group may have been. Elsewhere no more than a witness is missed, as when its bytes are bad.
-                Err(error) if error.is_unreadable() && (segment, offset) != from => {
-                    offset = if offset == SECOND_ATTEST_OFFSET { begin } else { next_block(offset) };
-                    continue;
+impl Walker {
+    /// Searches for a block that attests more than `position`. Checks every unit from offset `search_from` of the
+    /// current segment to the end of the last segment, and the segment headers.
+    fn find_witness(&self, search_from: u64, position: JournalPosition) -> Result<WitnessSearch, StorageError> {
+        let Self { disk, directory, .. } = self;
+        let (geometry, from) = (self.geometry, (self.segment, search_from));
+        let mut found = WitnessSearch { witness: None, epoch: self.epoch, number: self.number };
+        for segment in self.numbers.iter().copied().filter(|segment| *segment >= from.0) {
+            let mut window =
+                Window::new(disk.open(&segment_path(directory, segment), OpenMode::Read)?, geometry, WINDOW_BYTES);
+            let mut offset = SECOND_ATTEST_OFFSET;
+            let begin = if segment == from.0 { from.1 } else { SEGMENT_HEADER_BYTES };
+            loop {
+                let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
+                    // At `from`, a read error may hide an acknowledged group. Elsewhere it hides at most a witness, as bad
+                    // bytes would.
+                    Err(error) if error.is_unreadable() && (segment, offset) != from => {
+                        offset = if offset == SECOND_ATTEST_OFFSET { begin } else { next_block(offset) };
+                        continue;
+                    }
+                    read => read?,
+                };
+                if bytes.len() < GROUP_BLOCK_BYTES {
+                    break;
                 }
-                read => read?,
-            };
-            if bytes.len() < GROUP_BLOCK_BYTES {
-                break;
-            }
-            let block = GroupBlock::decode(&bytes, geometry.position(segment, offset));
-            if let Some(block) = block.filter(|block| block.is_near(current.0, current.1)) {
-                let newer = block.epoch >= current.0 && block.number > current.1;
-                if newer && block.attested > position && found.witness.is_none() {
-                    found.witness = Some(block);
+                let block = GroupBlock::decode(&bytes, geometry.position(segment, offset));
+                if let Some(block) = block.filter(|block| block.is_near(self.epoch, self.number)) {
+                    let newer = block.epoch >= self.epoch && block.number > self.number;
+                    if newer && block.attested > position && found.witness.is_none() {
+                        found.witness = Some(block);
+                    }
+                    found.epoch = found.epoch.max(block.epoch);
+                    found.number = found.number.max(block.number);
                 }
-                found.epoch = found.epoch.max(block.epoch);
-                found.number = found.number.max(block.number);
+                offset = if offset == SECOND_ATTEST_OFFSET { begin } else { offset + UNIT_BYTES };
             }
-            offset = if offset == SECOND_ATTEST_OFFSET { begin } else { offset + UNIT_BYTES };
         }
+        Ok(found)
     }
-    Ok(found)
 }
 
-/// Where the next block of the disk begins, in bytes.
+/// The offset of the next disk block.
 fn next_block(offset: u64) -> u64 {
     (offset + 1).next_multiple_of(BLOCK_BYTES)
 }
 
-/// How much is read at once, in bytes, unless a frame is larger.
+/// The read-ahead size, unless a frame is larger.
 pub(super) const WINDOW_BYTES: u64 = 1 << 20;
-/// The same where only the headers of frames are looked at.
+/// The read-ahead size when only frame headers are needed.
 pub(super) const HEADER_WINDOW_BYTES: u64 = 16 << 10;
 
-/// A stretch of a segment in memory.
+/// A read-ahead buffer for scanning a segment.
 pub(super) struct Window {
     file: Arc<dyn DiskFile>,
-    /// The size of the file, in bytes; no more is read at once.
     file_bytes: u64,
     read_bytes: u64,
     start: u64,
@@ -513,7 +477,6 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// `read_bytes` are read at once, or as many as are asked for.
     pub fn new(file: Arc<dyn DiskFile>, geometry: Geometry, read_bytes: u64) -> Self {
         Self { file, file_bytes: geometry.segment_bytes, read_bytes, start: 0, bytes: Bytes::new() }
     }
@@ -523,7 +486,7 @@ impl Window {
         let covered = offset >= self.start && offset + length <= self.start + self.bytes.len() as u64;
         if !covered {
             let bytes = match self.read(offset, length.max(self.read_bytes)) {
-                // One bad sector may be in what was only read ahead: from now on, whole blocks of what is asked for are read.
+                // The bad sector may be in the read-ahead only. From now on, read just the requested blocks.
                 Err(error) if error.is_unreadable() => {
                     self.read_bytes = 0;
                     self.read(offset, (offset + length).next_multiple_of(BLOCK_BYTES) - offset)?

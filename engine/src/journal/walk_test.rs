@@ -1,7 +1,7 @@
-//! The walk over segments made by hand: it goes on exactly where something continues what it walked over.
+//! Walks hand-built segments, to test each rule separately.
 //!
-//! Each case changes one thing that no crash or rot would leave under a right checksum, so that every check stands
-//! alone here; in the files of a real journal several would fail together.
+//! Each case changes one field and keeps the checksum valid. Real crashes and bit rot would break several rules at
+//! once.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -41,7 +41,7 @@ impl Bytes {
         JournalPosition(self.number * SEGMENT_BYTES + self.bytes.len() as u64)
     }
 
-    /// Adds a group of frames, with a block as it should be but for what `change` does to it.
+    /// Adds a group of frames. `change` may alter its otherwise correct block.
     fn group(&mut self, number: u64, epoch: u64, frames: &[Frame], change: impl FnOnce(&mut GroupBlock)) -> &mut Self {
         let position = self.position();
         let length: usize = frames.iter().map(|frame| frame.frame_bytes().next_multiple_of(64)).sum();
@@ -94,7 +94,7 @@ fn first_segment(frames: &[Frame]) -> Bytes {
 }
 
 #[test]
-fn a_group_follows_by_all_of_its_fields() {
+fn every_field_of_a_group_block_is_checked() {
     let frames = frames_after(EMPTY, 1, &[10, 20, 30, 40]);
     let found = |number, epoch, frames_of: &[Frame], change: fn(&mut GroupBlock)| {
         walk(&[first_segment(&frames).group(number, epoch, frames_of, change)])
@@ -123,7 +123,7 @@ fn a_group_follows_by_all_of_its_fields() {
 }
 
 #[test]
-fn a_frame_follows_by_chain_and_term() {
+fn chain_and_term_of_a_frame_are_checked() {
     let frames = frames_after(EMPTY, 5, &[10, 20, 30]);
     let start = end_of(&frames[..2]);
     let found = |next: &[Frame]| walk(&[first_segment(&frames).group(9, 3, next, |_| ())]);
@@ -133,9 +133,9 @@ fn a_frame_follows_by_chain_and_term() {
 }
 
 #[test]
-fn a_cut_follows_with_a_higher_epoch_and_number_only() {
+fn a_truncation_needs_a_higher_epoch_and_number() {
     let frames = frames_after(EMPTY, 1, &[10, 20, 30]);
-    let found_behind = |number, epoch, index: u64, change: u32| {
+    let found_after = |number, epoch, index: u64, change: u32| {
         let mut bytes = first_segment(&frames);
         bytes.group(number, epoch, &[], |block| {
             block.kind = GroupKind::Cut;
@@ -144,9 +144,9 @@ fn a_cut_follows_with_a_higher_epoch_and_number_only() {
         });
         walk(&[bytes.group(number + 1, epoch, &frames[2..], |block| block.attested = JournalPosition(0))])
     };
-    let found = |number, epoch, index| found_behind(number, epoch, index, 0);
+    let found = |number, epoch, index| found_after(number, epoch, index, 0);
     assert_eq!(found(9, 4, 2), (3, false));
-    assert_eq!(found_behind(9, 4, 2, 1), (2, false), "behind another frame");
+    assert_eq!(found_after(9, 4, 2, 1), (2, false), "after another frame");
     assert_eq!(found(9, 3 + (1 << 40), 2), (3, false), "as far ahead as can be");
     assert_eq!(found(9, 4 + (1 << 40), 2), (2, false), "further");
     assert_eq!(found(9 + (1 << 40), 4, 2), (2, false), "the number, too");
@@ -157,7 +157,7 @@ fn a_cut_follows_with_a_higher_epoch_and_number_only() {
 }
 
 #[test]
-fn a_segment_follows_by_all_of_its_header() {
+fn every_field_of_a_segment_header_is_checked() {
     let frames = frames_after(EMPTY, 1, &[10, 20, 30]);
     let found = |change: fn(&mut SegmentHeader)| {
         let mut header = header(FIRST_SEGMENT + 1, 9, 3, end_of(&frames[..2]));
@@ -175,25 +175,25 @@ fn a_segment_follows_by_all_of_its_header() {
     assert_eq!(found(|header| header.start.previous = None), (2, false));
 }
 
-/// A bad place is damage if, and only if, a later block that counts attests it.
+/// Bad bytes are damage if and only if a valid later block attests them.
 #[test]
-fn who_bears_witness() {
+fn only_valid_later_blocks_are_witnesses() {
     let frames = frames_after(EMPTY, 1, &[10, 20]);
-    let found = |number, epoch, attested_behind: bool, elsewhere: u64| {
+    let found = |number, epoch, attested_after: bool, elsewhere: u64| {
         let mut bytes = first_segment(&frames);
         let end = bytes.position();
         bytes.bytes.extend([0xEE; 640]);
         bytes.group(number, epoch, &[], |block| {
             block.kind = GroupKind::Attest;
-            block.attested = JournalPosition(end.0 + u64::from(attested_behind));
+            block.attested = JournalPosition(end.0 + u64::from(attested_after));
             block.position.0 += elsewhere;
         });
         walk(&[&bytes])
     };
     assert_eq!(found(9, 3, true, 0), (2, true));
-    assert_eq!(found(99, 8, true, 0), (2, true), "numbers and epochs go on");
+    assert_eq!(found(99, 8, true, 0), (2, true), "a higher number and epoch");
     assert_eq!(found(9, 3, false, 0), (2, false), "it attests only what is before");
-    assert_eq!(found(9, 2, true, 0), (2, false), "cut since");
+    assert_eq!(found(9, 2, true, 0), (2, false), "truncated since");
     assert_eq!(found(8, 3, true, 0), (2, false), "not later");
     assert_eq!(found(9, 3, true, 64), (2, false), "written for another place");
     // In a later segment too.

@@ -1,35 +1,27 @@
-//! Works the queue off: by the journal's thread, or within the call that queued. Whoever finds nobody at it does all that
-//! waits, so one thread is at it at a time; the others' callbacks run on that thread. A caller that would only wait for
-//! its own frames writes them itself, which spares a commit of one thread the way to another thread and back.
+//! The writer: drains the queue, writes each group with one positioned write and one sync, and runs the callbacks.
 //!
-//! Writes groups: one positioned write and one sync each, the header of a fresh segment included.
+//! One thread drains at a time, and it handles the jobs of all threads. Usually that is the writer thread. A caller
+//! that would wait anyway may drain instead, which saves two thread switches per commit.
 //!
-//! Only one writer exists; it is the only one that writes to segments. Its position pointers:
-//! `attested <= durable = the end of what is written`, since nothing but an attest is written without a sync, and an
-//! attest does not move the end.
+//! The writer keeps `attested <= durable = end of the written groups`. Only attest blocks are not synced, and they do
+//! not move the end.
 //!
-//! Every write covers whole blocks of [`BLOCK_BYTES`]: it begins with the bytes that stand in its first block before it,
-//! as they are, and ends with zeros up to the end of its last block (or of the segment). So it can go past the page
-//! cache, and the disk never has to read a block to change a part of it. What this changes for a crash:
-//! - The bytes before it are durable and written again as they are, so whichever sectors arrive, they stay the same.
-//! - The zeros go over bytes behind the end of the journal. Nothing there is ever needed: an attest of this very end,
-//!   which the block of the group replaces, or leftovers that only have to stay worthless.
+//! # Whole disk blocks
 //!
-//! # Attested twice
+//! A group is written in whole blocks of [`BLOCK_BYTES`]: the existing bytes of the first block, the group, then zeros.
+//! So the write can bypass the page cache, and the disk needs no read-modify-write. This is crash-safe:
+//! - The existing bytes are rewritten unchanged, so it does not matter which sectors reach the disk.
+//! - Only bytes after the end of the journal are overwritten: stale bytes, or an attest block that the group's block
+//!   replaces.
 //!
-//! An attest stands right behind the last frame, mostly in the same block of the disk as the last groups. A disk that
-//! loses that block, or puts an older one in its place, loses frames together with the only witness of them, and the
-//! journal would end earlier without a trace. So the same is said a second time in the header of the segment. That one
-//! says as much of cuts: of the end that a cut leaves. It bears witness as any other block does: its place, its epoch
-//! and its number must fit, so that one from before a cut, or from an earlier life of the file, says nothing. Crash by
-//! crash: it is written after what it attests is durable, and not synced; absent, a witness is missing, which is no more
-//! than if the journal had never been idle. The rest of its block of the disk is the header, written as it is.
+//! # Attesting twice
 //!
-//! Cuts: a block that says *everything that stood from here on is gone*, at the end of the last frame that stays.
+//! An attest block usually shares a disk block with the last groups. If the disk lost that block, it would lose frames
+//! together with their only witness. So the segment header gets a copy, which is also updated after a truncation.
 //!
-//! It is one unit within one sector, so it is there whole or not at all, and it carries a cut epoch above all before:
-//! whatever stands behind it, in this segment, in later ones or in recycled files, has a lower epoch and is never
-//! taken for a continuation again. Segments behind it become spares only after the block is durable.
+//! The copy counts as a witness only if its position, epoch and number fit. So a copy from before a truncation, or in a
+//! recycled file, is ignored. It is written after the attested frames are durable, and is not synced: losing it is no
+//! worse than never having been idle. The rest of its disk block is the header, rewritten unchanged.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -45,44 +37,44 @@ use crate::journal::format::{
     FRAME_HEADER_BYTES, Frame, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd, SECOND_ATTEST_OFFSET,
     SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path, span,
 };
-use crate::journal::state::{CutTarget, Dones, Segment, State, Taken, Work, Written, panicked};
+use crate::journal::state::{Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked};
 use crate::journal::{JournalOptions, spare};
 use crate::space::patience::Patience;
 
-/// The journal counts as idle after this long without work; then its end is attested.
+/// After this long without work, the writer thread attests the end.
 const IDLE: Duration = Duration::from_millis(50);
 
+/// The data that the journal's handles and threads share.
 pub(super) struct Shared {
     pub disk: Arc<dyn Disk>,
     pub directory: PathBuf,
     pub options: JournalOptions,
     pub geometry: Geometry,
-    pub state: Mutex<State>,
+    pub state: Mutex<JournalState>,
     /// Locked before `state`, never after it.
-    pub writer: Mutex<Writer>,
-    /// The journal's thread waits here for work.
+    pub writer: Mutex<SegmentWriter>,
+    /// The writer thread waits here for work.
     pub wake: Condvar,
     /// The spare thread waits here for work, and the writer for a spare.
     pub spare_wake: Condvar,
-    /// Whoever follows the end waits here: see `follow.rs`.
+    /// Tails wait here for committed, durable frames.
     pub progress: Condvar,
-    /// What is done where the machine is short of space, open files or memory. The writer has the same.
+    /// Retries I/O during a shortage of space, file handles or memory. Shared with `writer`.
     pub patience: Arc<Patience>,
 }
 
 impl Shared {
-    /// Fails everything that waits and will come. `dones` are heard first.
-    fn poison(&self, error: &StorageError, dones: Dones) {
+    /// Stops the journal. Fails `dones` first, then all queued jobs.
+    fn poison(&self, error: &StorageError, mut completions: Completions) {
         tracing::error!(%error, directory = %self.directory.display(), "the journal stops");
-        let later = self.state.lock().poison(error);
+        let mut later = self.state.lock().poison(error);
         self.spare_wake.notify_all();
         self.progress.notify_all();
-        dones.hear(Err(error));
-        later.hear(Err(error));
+        completions.complete(Err(error));
+        later.complete(Err(error));
     }
 
-    /// Does everything that waits, unless somebody is at it already: they do it. That may be a call further out, of which
-    /// this is a callback.
+    /// Runs all queued jobs. Returns at once if a drain is in progress, even on this thread: that drain will run them.
     pub fn drain(&self) {
         {
             let mut state = self.state.lock();
@@ -101,7 +93,7 @@ impl Shared {
             if !state.has_work() {
                 state.drainer = None;
                 if state.closing {
-                    // The journal's thread waits for this before it attests the end.
+                    // The writer thread waits for this before it attests the end.
                     self.wake.notify_all();
                     self.progress.notify_all();
                 }
@@ -112,8 +104,8 @@ impl Shared {
     }
 }
 
-/// Does one piece of work; false when none waits.
-fn step(shared: &Shared, writer: &mut Writer) -> bool {
+/// Runs one work item and its callbacks. Returns `false` if the queue is empty or the journal has stopped.
+fn step(shared: &Shared, writer: &mut SegmentWriter) -> bool {
     let taken = {
         let mut state = shared.state.lock();
         if state.poisoned.is_some() {
@@ -121,22 +113,22 @@ fn step(shared: &Shared, writer: &mut Writer) -> bool {
         }
         state.take(writer.offset, shared.options.max_group_bytes)
     };
-    let Some(Taken { work, dones }) = taken else { return false };
+    let Some((work, mut completions)) = taken else { return false };
     match perform(shared, writer, work) {
         Ok(()) => {
-            dones.hear(Ok(()));
+            completions.complete(Ok(()));
             if shared.options.fail_points.is_set("journal.acknowledge_before_sync")
                 && let Err(error) = writer.file.sync_data()
             {
-                shared.poison(&error, Dones::default());
+                shared.poison(&error, Completions::default());
             }
         }
-        Err(error) => shared.poison(&error, dones),
+        Err(error) => shared.poison(&error, completions),
     }
     true
 }
 
-fn perform(shared: &Shared, writer: &mut Writer, work: Work) -> Result<(), StorageError> {
+fn perform(shared: &Shared, writer: &mut SegmentWriter, work: Work) -> Result<(), StorageError> {
     match work {
         Work::Group { frames, fresh } => {
             let began = Instant::now();
@@ -145,13 +137,13 @@ fn perform(shared: &Shared, writer: &mut Writer, work: Work) -> Result<(), Stora
             let mut state = shared.state.lock();
             state.finish_group(&frames, written, took);
             if !std::mem::replace(&mut state.unattested, true) {
-                // It sleeps until there is something to attest.
+                // Starts the writer thread's idle timer.
                 shared.wake.notify_one();
             }
-            if state.followers > 0 {
+            if state.waiting_tails > 0 {
                 shared.progress.notify_all();
             }
-            // By the end of this segment the next one is to be ready.
+            // Prepare the next segment before this one fills up.
             state.spares.want();
             if state.spares.has_task() {
                 shared.spare_wake.notify_all();
@@ -161,9 +153,9 @@ fn perform(shared: &Shared, writer: &mut Writer, work: Work) -> Result<(), Stora
             job()?;
             shared.state.lock().finish();
         }
-        Work::Cut(target) => {
-            let written = writer.cut(&*shared.disk, &shared.directory, &target, &shared.options)?;
-            let gone = shared.state.lock().finish_cut(&target, written, writer.offset);
+        Work::Truncate(target) => {
+            let written = writer.truncate(&*shared.disk, &shared.directory, &target, &shared.options)?;
+            let gone = shared.state.lock().finish_truncation(&target, written, writer.offset);
             spare::retire_now(shared, &gone)?;
         }
         Work::Attest => {
@@ -176,7 +168,7 @@ fn perform(shared: &Shared, writer: &mut Writer, work: Work) -> Result<(), Stora
     Ok(())
 }
 
-fn attest(shared: &Shared, writer: &mut Writer) -> Result<(), StorageError> {
+fn attest(shared: &Shared, writer: &mut SegmentWriter) -> Result<(), StorageError> {
     shared.state.lock().unattested = false;
     if writer.can_attest() {
         writer.attest()?;
@@ -185,11 +177,11 @@ fn attest(shared: &Shared, writer: &mut Writer) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Fails what waits if whoever works the queue off panics: nobody may wait for ever for a callback.
+/// Stops the journal if a journal thread or a draining caller panics, so that every callback still runs.
 struct PoisonOnPanic<'a>(&'a Shared);
 
 impl PoisonOnPanic<'_> {
-    /// It did not panic. (That the thread is panicking says nothing: it may commit something as it unwinds.)
+    /// `thread::panicking` cannot replace this: a thread may commit successfully while it unwinds.
     fn disarm(self) {
         std::mem::forget(self);
     }
@@ -197,11 +189,11 @@ impl PoisonOnPanic<'_> {
 
 impl Drop for PoisonOnPanic<'_> {
     fn drop(&mut self) {
-        self.0.poison(&panicked(), Dones::default());
+        self.0.poison(&panicked(), Completions::default());
     }
 }
 
-/// The journal's thread: works off what was only queued, and attests the end when nobody has written for a while.
+/// The writer thread: drains the queue, and attests the end when the journal is idle.
 pub(super) fn run(shared: &Shared) {
     loop {
         shared.drain();
@@ -237,44 +229,56 @@ pub(super) fn run_spares(shared: &Shared) {
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 const _: () = assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES) && UNIT_BYTES <= BLOCK_BYTES);
 
-pub(super) struct Writer {
+/// The write position in the current segment.
+pub(super) struct SegmentWriter {
     pub geometry: Geometry,
-    /// The segment being written.
-    pub segment: u64,
-    /// Opened to be written.
+    segment: u64,
     pub file: Arc<dyn DiskFile>,
-    /// Where the next block goes, in bytes of the segment.
+    /// The segment offset of the next block.
     pub offset: u64,
     /// The number of the last group.
     pub number: u64,
     pub epoch: u64,
-    /// Up to where a block on disk says that the journal is durable.
-    pub attested: JournalPosition,
-    /// The last frame on disk.
-    pub last: LogEnd,
-    /// Bytes behind the end are not known to be worthless: the next cut may not be left out.
-    pub must_cut: bool,
-    /// What stands in the block of `offset` before it, if that is known.
-    pub tail: Option<Vec<u8>>,
-    /// What every call is made with that may find no room.
+    /// The position up to which a written block attests the journal.
+    attested: JournalPosition,
+    /// The end of the written log.
+    last: LogEnd,
+    /// The bytes after the end may still look valid, so the next truncation must not be skipped.
+    pub must_truncate: bool,
+    /// The bytes from the start of the current disk block to `offset`, if cached.
+    tail: Option<Vec<u8>>,
     pub patience: Arc<Patience>,
 }
 
-impl Writer {
-    /// Up to where the journal is written and durable.
+impl SegmentWriter {
+    /// A writer at `end`, with group number and epoch 0.
+    pub fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        geometry: Geometry,
+        end: &TruncationPoint,
+    ) -> Result<Self, StorageError> {
+        let TruncationPoint { segment, offset, last } = *end;
+        let file = disk.open(&segment_path(directory, segment), OpenMode::WriteBlocks)?;
+        let attested = geometry.position(segment, offset);
+        let (number, epoch, must_truncate, tail, patience) = Default::default();
+        Ok(Self { geometry, segment, file, offset, number, epoch, attested, last, must_truncate, tail, patience })
+    }
+
+    /// The position up to which the journal is written and synced.
     pub fn durable(&self) -> JournalPosition {
         self.geometry.position(self.segment, self.offset)
     }
 
-    /// Writes `frames` as one group and syncs it; in a fresh segment if `fresh`.
+    /// Writes `frames` as one group and syncs it. Starts a new segment if `fresh`.
     ///
     /// # Panics
-    /// When they do not follow the last frame, or do not fit.
+    /// If the frames do not follow the last frame, or do not fit.
     pub fn write_group(&mut self, shared: &Shared, frames: &[Frame], fresh: bool) -> Result<Written, StorageError> {
         let first = frames.first().expect("a group has frames").log_id();
         assert_eq!(first.index, self.last.next_index(), "frame {first} does not follow {:?}", self.last.previous);
         assert!(frames[0].follows(self.last.chain), "frame {first} does not follow the chain of {:?}", self.last);
-        assert!(!self.must_cut, "nothing is appended before a cut");
+        assert!(!self.must_truncate, "an append before the required truncation");
         let attested = self.durable();
         let segment = if fresh { Some(self.begin_segment(shared)?) } else { None };
         let begin = self.offset;
@@ -285,16 +289,13 @@ impl Writer {
             end += span(frame.frame_bytes());
         }
         assert!(end <= self.geometry.limit(), "a group stays within its segment");
+        let last = LogEnd::after(frames.last().expect("a group has frames"));
         let block = GroupBlock {
-            kind: GroupKind::Append,
-            number: self.number + 1,
-            epoch: self.epoch,
             attested,
-            position: self.durable(),
             end: self.geometry.position(self.segment, end),
-            first_index: first.index,
             frames: u32::try_from(frames.len()).expect("groups are bounded"),
-            chain_low: chain_low(frames.last().expect("a group has frames").chain()),
+            chain_low: chain_low(last.chain),
+            ..self.next_block(GroupKind::Append, self.durable())
         };
         let header = fresh.then(|| self.header().encode());
         let encoded = block.encode();
@@ -309,15 +310,14 @@ impl Writer {
         if !shared.options.fail_points.is_set("journal.acknowledge_before_sync") {
             self.file.sync_data()?;
         }
-        let last = frames.last().expect("a group has frames");
-        self.last = LogEnd { previous: Some(last.log_id()), chain: last.chain() };
+        self.last = last;
         self.number = block.number;
         self.offset = end;
         self.attested = attested;
         Ok(Written { positions, segment, bytes, end_offset: end })
     }
 
-    /// The header of the segment being begun.
+    /// The header of a newly started segment.
     fn header(&self) -> SegmentHeader {
         SegmentHeader {
             number: self.segment,
@@ -328,12 +328,12 @@ impl Writer {
         }
     }
 
-    /// Gives a spare the next segment's name, durably. Its header is written together with its first group.
+    /// Durably renames a spare to be the next segment. The header is written later, with the first group.
     fn begin_segment(&mut self, shared: &Shared) -> Result<Segment, StorageError> {
         let spare = spare::take(shared)?;
         let number = self.segment + 1;
         let path = segment_path(&shared.directory, number);
-        // One by one: what is done is not done again.
+        // Each step is retried separately, so a completed step is never repeated.
         self.patience.persist(|| shared.disk.rename(&spare, &path))?;
         self.patience.persist(|| shared.disk.sync_dir(&shared.directory))?;
         self.file = self.patience.persist(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
@@ -344,53 +344,42 @@ impl Writer {
         Ok(Segment { number, start: self.last, file })
     }
 
-    /// Whether an attest block has something to say, and room to say it.
+    /// Whether unattested groups exist and an attest block fits.
     pub fn can_attest(&self) -> bool {
-        !self.must_cut && self.attested < self.durable() && self.offset + UNIT_BYTES <= self.geometry.segment_bytes
+        !self.must_truncate && self.attested < self.durable() && self.offset + UNIT_BYTES <= self.geometry.segment_bytes
     }
 
-    /// Says on disk that everything so far is durable. Not synced: if it is lost, nothing else is. The next group is
-    /// written over it.
+    /// Writes an attest block at the end. It is not synced, because losing it loses no frame.
     pub fn attest(&mut self) -> Result<(), StorageError> {
         let position = self.durable();
-        let (encoded, offset) = (self.attest_block(position, position).encode(), self.offset);
+        let (encoded, offset) = (self.next_block(GroupKind::Attest, position).encode(), self.offset);
         let before = self.take_tail()?;
         self.write_blocks(offset - before.len() as u64, &before, vec![&encoded], offset + UNIT_BYTES)?;
         self.tail = Some(before);
         self.attested = position;
-        match self.attest_again(position) {
+        match self.attest_in_header(position) {
             // As if this write were lost. The scrub rebuilds the header.
             Err(error) if error.is_unreadable() => Ok(()),
             attested => attested,
         }
     }
 
-    /// Says in the segment's header, too, that everything up to `attested` is durable. Not synced either.
-    pub fn attest_again(&self, attested: JournalPosition) -> Result<(), StorageError> {
+    /// Writes the attest block's copy into the segment header, without a sync.
+    pub fn attest_in_header(&self, attested: JournalPosition) -> Result<(), StorageError> {
         let position = self.geometry.position(self.segment, SECOND_ATTEST_OFFSET);
         let mut header = vec![0; usize::try_from(SEGMENT_HEADER_BYTES).expect("a block")];
         self.file.read_exact_at(&mut header, 0)?;
         let at = usize::try_from(SECOND_ATTEST_OFFSET).expect("within a block");
-        header[at..at + GROUP_BLOCK_BYTES].copy_from_slice(&self.attest_block(position, attested).encode());
+        let block = GroupBlock { attested, ..self.next_block(GroupKind::Attest, position) };
+        header[at..at + GROUP_BLOCK_BYTES].copy_from_slice(&block.encode());
         self.patience.persist(|| self.file.write_at(&[IoSlice::new(&header)], 0))
     }
 
-    /// A block that stands at `position` and attests everything up to `attested`.
-    fn attest_block(&self, position: JournalPosition, attested: JournalPosition) -> GroupBlock {
-        GroupBlock {
-            kind: GroupKind::Attest,
-            number: self.number + 1,
-            epoch: self.epoch,
-            attested,
-            position,
-            end: JournalPosition(position.0 + UNIT_BYTES),
-            first_index: self.last.next_index(),
-            frames: 0,
-            chain_low: chain_low(self.last.chain),
-        }
+    fn next_block(&self, kind: GroupKind, position: JournalPosition) -> GroupBlock {
+        GroupBlock::new(kind, (self.number + 1, self.epoch), position, self.last)
     }
 
-    /// What stands in the block of `offset` before it.
+    /// The bytes from the start of the current disk block to the write position.
     fn take_tail(&mut self) -> Result<Vec<u8>, StorageError> {
         if let Some(tail) = self.tail.take() {
             return Ok(tail);
@@ -401,8 +390,8 @@ impl Writer {
         Ok(tail)
     }
 
-    /// Writes `before`, from the start of a block at `offset`, and `parts` behind it up to `end`, and zeros up to the end
-    /// of the block. Returns the bytes written.
+    /// Writes `before` at the block-aligned `offset`, then `parts` up to `end`, then zeros to fill the last disk block.
+    /// Returns the bytes written.
     fn write_blocks(&mut self, offset: u64, before: &[u8], parts: Vec<&[u8]>, end: u64) -> Result<u64, StorageError> {
         let full = end.next_multiple_of(BLOCK_BYTES).min(self.geometry.segment_bytes);
         let zeros = &PADDING[..usize::try_from(full - end).expect("less than a block")];
@@ -432,7 +421,7 @@ fn group_parts<'a>(block: &'a [u8; GROUP_BLOCK_BYTES], frames: &'a [Frame]) -> V
     parts
 }
 
-/// The last `count` bytes of `parts`, which have at least as many.
+/// The last `count` bytes of `parts`.
 fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
     let mut missing = count;
     let mut ends: Vec<&[u8]> = Vec::new();
@@ -448,35 +437,26 @@ fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
     ends.into_iter().rev().flatten().copied().collect()
 }
 
-impl Writer {
-    /// Makes a cut durable. Returns the bytes written, or `None` if nothing had to be: no frame after the target's
-    /// last was ever written.
-    pub fn cut(
+impl SegmentWriter {
+    /// Writes and syncs a truncation block. Returns the bytes written, or `None` if no truncated frame was ever
+    /// written.
+    ///
+    /// The block raises the epoch, which invalidates everything after it, in any segment or recycled file. The caller
+    /// may recycle later segments only after this returns.
+    pub fn truncate(
         &mut self,
         disk: &dyn Disk,
         directory: &Path,
-        target: &CutTarget,
+        target: &TruncationPoint,
         options: &JournalOptions,
     ) -> Result<Option<u64>, StorageError> {
-        if !self.must_cut && self.last == target.last {
+        if !self.must_truncate && self.last == target.last {
             return Ok(None);
         }
-        assert!(target.offset <= self.geometry.limit(), "the last unit of a segment is kept free for cuts");
+        assert!(target.offset <= self.geometry.limit(), "the last unit of a segment is reserved for truncation");
         let position = self.geometry.position(target.segment, target.offset);
-        let end = JournalPosition(position.0 + UNIT_BYTES);
-        let block = GroupBlock {
-            kind: GroupKind::Cut,
-            number: self.number + 1,
-            epoch: self.epoch + 1,
-            attested: position,
-            position,
-            end,
-            first_index: target.last.next_index(),
-            frames: 0,
-            chain_low: chain_low(target.last.chain),
-        };
-        // A handle of its own if the cut goes back to an older segment; the sync covers whatever the kernel still
-        // holds of that file.
+        let block = GroupBlock::new(GroupKind::Cut, (self.number + 1, self.epoch + 1), position, target.last);
+        // An older segment needs a new handle. Its sync covers all dirty pages of that file.
         let path = segment_path(directory, target.segment);
         let file = if target.segment == self.segment {
             self.file.clone()
@@ -492,12 +472,12 @@ impl Writer {
         self.offset = target.offset + UNIT_BYTES;
         self.number = block.number;
         self.epoch = block.epoch;
-        self.attested = end;
+        self.attested = block.end;
         self.last = target.last;
-        self.must_cut = false;
+        self.must_truncate = false;
         self.tail = None;
-        // Up to the block, not behind it: without the block the journal ends in the same place.
-        self.attest_again(position)?;
+        // Excludes the block itself: without it, the journal ends at the same position.
+        self.attest_in_header(position)?;
         Ok(Some(UNIT_BYTES))
     }
 }

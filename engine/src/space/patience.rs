@@ -1,30 +1,26 @@
-//! Calls that the machine has no room for at the moment: no space on the disk, no open file left, no memory.
+//! Retries journal I/O during a temporary shortage of disk space, file handles or memory.
 //!
-//! What the journal writes was accepted, and others may build on it already: it cannot refuse it any more. And such a
-//! shortage passes: a file is deleted, a program with a leak ends. So the journal makes the call again, until it is done
-//! or the journal is closed.
+//! The journal cannot reject queued frames, because later frames may already build on them. Shortages usually pass, so
+//! it retries until the call succeeds or the journal closes.
 //!
-//! | the call says | the journal |
+//! | error | reaction |
 //! | --- | --- |
-//! | no space, no inode, or a quota is used up | draws on the reserve as long as that has any, then waits |
-//! | too many open files, no memory | waits |
-//! | anything else, and whatever a sync says | stops |
+//! | no space, no inode, quota exceeded | draw on the reserve until it is empty, then wait |
+//! | too many open files, no memory | wait |
+//! | any other error, and any failed sync | stop the journal |
 //!
-//! Only a journal that is in use does so: one that is being built fails, and its files go. In inline mode nothing waits,
-//! since the caller is the one who could make room.
+//! Only a journal in service retries. A journal that is still being built fails, and its files are deleted. Inline mode
+//! never waits, because only the caller could end the shortage.
 //!
-//! # Why a write may be made again
+//! # Why retrying a write is safe
 //!
-//! On file systems that copy on each write, as btrfs and ZFS do, a write over bytes that are there may find no space. Then
-//! some of it may be written already.
-//! - *The next attempt writes the same bytes to the same place.* One thread writes, in order: what is queued after it waits,
-//!   and nobody is told anything before the sync.
-//! - *A crash between two attempts* leaves any mixture of old and new sectors, which is what a crash within one write
-//!   leaves. What is read then is a group that was never finished.
-//! - *The error may be of an earlier write*, which the kernel took and could not store: network file systems say so at a
-//!   later call. So everything since the last sync is written again: a whole group with its block, both slots, a whole
-//!   checkpoint. Only attests are not, and those may be lost at any time.
-//! - *A sync that fails is never made again*: nobody knows what is on the disk then, whatever the reason was.
+//! On copy-on-write file systems such as btrfs and ZFS, even an overwrite may run out of space halfway.
+//! - The retry writes the same bytes to the same offset. Later jobs wait, and no callback runs before the sync.
+//! - A crash between attempts leaves a mix of old and new sectors, like a crash during one write: an unfinished group.
+//! - A network file system may report the failure of an *earlier* write. So a retry repeats everything since the last
+//!   sync: the whole group, both slots, or the whole checkpoint. Attest blocks are the exception, and may always be
+//!   lost.
+//! - A failed sync is never retried, because the state of the disk is then unknown.
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,24 +32,23 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::space::Reserve;
 
-/// How long after a call that found no room it is made again.
+/// The delay between attempts.
 const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 200 });
 
-/// What the machine is short of.
+/// A resource that is temporarily exhausted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Shortage {
-    /// Space on the disk, or what a quota leaves of it.
+    /// Disk space or quota.
     Space,
-    /// Open files, of the process or of the whole machine.
+    /// File handles, of the process or of the whole machine.
     OpenFiles,
     /// Memory.
     Memory,
 }
 
 impl Shortage {
-    /// What a call lacked, so that it may be made again; `None` for an error that does not pass by itself, and for that of
-    /// a sync, whatever it says.
+    /// The shortage that caused `error`. Returns `None` for permanent errors and for all failed syncs.
     pub(crate) fn of(error: &StorageError) -> Option<Self> {
         match error {
             error if error.wants_space() => Some(Self::Space),
@@ -64,7 +59,7 @@ impl Shortage {
         }
     }
 
-    /// What an operator reads: "waits for ...".
+    /// The resource's name in messages of the form "waits for ...".
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
@@ -75,42 +70,42 @@ impl Shortage {
     }
 }
 
-/// What a journal that is in use may do about a shortage.
-struct InUse {
+/// The retry settings of a journal in service.
+struct RetrySettings {
     reserve: Arc<Reserve>,
     waits: bool,
 }
 
-/// Makes calls again that found no room.
+/// Retries calls that fail because of a [`Shortage`].
 #[derive(Default)]
 pub(crate) struct Patience {
-    in_use: OnceLock<InUse>,
+    settings: OnceLock<RetrySettings>,
     waits_for: Mutex<Option<Shortage>>,
     ended: AtomicBool,
     end: Condvar,
 }
 
 impl Patience {
-    /// From now on calls that find no space take it from `reserve`; with `waits` all of them are made again, after a pause.
+    /// Enables retries that draw on `reserve`. With `waits`, any shortage is also retried after a pause.
     pub(crate) fn begin(&self, reserve: Arc<Reserve>, waits: bool) {
-        // A journal has one directory, and that one reserve: a second call says the same.
-        let _ = self.in_use.set(InUse { reserve, waits });
+        // A second call would pass the same reserve.
+        let _ = self.settings.set(RetrySettings { reserve, waits });
     }
 
-    /// From now on nothing waits.
+    /// Ends all current and future waits.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
-        // Whoever looked before is waiting once the lock is free.
+        // A waiter holds the lock between checking `ended` and sleeping.
         drop(self.waits_for.lock());
         self.end.notify_all();
     }
 
-    /// What a call waits for now.
+    /// The shortage that a call is waiting on, if any.
     pub(crate) fn waits_for(&self) -> Option<Shortage> {
         *self.waits_for.lock()
     }
 
-    /// Makes a call until there is room for it. All of what it writes is written again: see above.
+    /// Runs `call` until it succeeds or fails permanently. Each attempt must repeat all of its writes: see above.
     pub(crate) fn persist<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
         let mut failed = false;
         loop {
@@ -127,15 +122,15 @@ impl Patience {
         }
     }
 
-    /// Whether a call that failed so is to be made again. Draws on the reserve for `bytes`, or for a piece if that is more;
-    /// where that has none, waits.
+    /// Decides whether to retry after `error`. First releases at least `bytes` from the reserve, or pauses if that does
+    /// not help.
     pub(crate) fn may_try_again(&self, error: &StorageError, bytes: u64) -> bool {
-        let (Some(in_use), Some(shortage)) = (self.in_use.get(), Shortage::of(error)) else { return false };
-        if in_use.reserve.relieves(error, bytes) {
+        let (Some(settings), Some(shortage)) = (self.settings.get(), Shortage::of(error)) else { return false };
+        if settings.reserve.relieves(error, bytes) {
             return true;
         }
         let mut waits_for = self.waits_for.lock();
-        if !in_use.waits || self.ended.load(Ordering::Acquire) {
+        if !settings.waits || self.ended.load(Ordering::Acquire) {
             return false;
         }
         if waits_for.replace(shortage) != Some(shortage) {
@@ -145,7 +140,7 @@ impl Patience {
         !self.ended.load(Ordering::Acquire)
     }
 
-    /// A call that was made again has found room.
+    /// Records that a retry has succeeded.
     pub(crate) fn is_over(&self) {
         if let Some(shortage) = self.waits_for.lock().take() {
             tracing::warn!("the journal has waited for {}, and writes again", shortage.words());

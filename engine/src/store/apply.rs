@@ -1,30 +1,27 @@
-//! Applying committed frames.
+//! Holds the staged batches and applies committed frames.
 //!
-//! A frame that is byte for byte the head of the staged batches publishes what is already in memory. Any other record
-//! drops all that is staged and is decoded, as on a follower: page bytes are put in place, nothing is executed. After
-//! each changed page its checksum is compared, and after the record the digest; a difference means that this replica
-//! has not the bytes that the leader had, and is an error that must stop the node.
+//! If a frame equals the oldest staged batch, applying publishes the versions that are already in memory. Any other
+//! record drops all staged batches and is *decoded*, as on a follower: its page bytes are copied, and nothing is
+//! executed. Decoding verifies each page's checksum and then the digest. A mismatch means that this replica differs
+//! from the leader, and the node must stop.
 //!
-//! A record that does not build on the applied state (its txn id, its digest, its timeline) is void, on every node
-//! alike: the decision depends only on the log.
+//! A record is *void* if it does not build on the applied txn id, digest and timeline. That depends only on the log, so
+//! all nodes agree.
 //!
-//! # What is locked meanwhile
+//! # Locking
 //!
-//! Decoding reads pages from the disk, many of them where a record frees a large tree. Whoever asks for the applied state
-//! takes `head`, and so do the tasks of the consensus: so `head` is held before to look, and after to publish, and not in
-//! between. What was looked at stays so:
-//! - the applied state is moved on by `apply` alone, and frames are applied by one thread at a time, in log order;
-//! - batches are staged, and staged ones dropped, under the batch lock, which is held all the time;
-//! - pages are read as of the applied txn id. Its versions go only when a checkpoint has written them into the data file,
-//!   and a checkpoint goes no further than the applied state, so what is read is the same wherever it stands.
+//! Decoding may read many pages from disk, and the consensus needs `head` to see the applied state. So `head` is
+//! released during decoding. This is safe because:
+//! - only `apply` advances the applied state, on one thread at a time and in log order;
+//! - staging or dropping a batch needs the batch lock, which decoding holds throughout;
+//! - pages are read as of the applied txn id. A checkpoint never passes that id, and drops a version only after writing
+//!   it to the data file.
 //!
-//! The first two are asserted when `head` is taken again. Versions of the record are pushed before that: nobody sees a
-//! version above the applied txn id but the next batch, which waits for the batch lock.
+//! The first two are asserted when `head` is locked again. The record's versions are inserted before that. Only the
+//! next batch could see them, and it waits for the batch lock.
 //!
-//! Versions that nobody sees any more are dropped after `head` was let go, too. Who opens a snapshot meanwhile sees the
-//! newest applied versions, and those stay.
-//!
-//! The newest states: applied, and staged ahead of the quorum.
+//! Obsolete versions are also pruned outside `head`. A snapshot opened meanwhile needs only the newest applied
+//! versions, which are kept.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,10 +39,10 @@ use crate::tree::btree::ReadError;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
 
-/// What applying a frame did. Exhaustive: a consensus answers for each, and could not for one that it does not know.
+/// The effect of applying a frame. Exhaustive: a consensus must handle every case.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Applied {
-    /// A leader's first entry: nothing.
+    /// No change: a leader's first entry.
     Blank,
     /// The membership changed.
     Membership,
@@ -55,14 +52,14 @@ pub enum Applied {
         first_txn: TxnId,
         /// The last transaction.
         last_txn: TxnId,
-        /// How it came there.
+        /// Whether it was staged here or decoded.
         how: Published,
     },
-    /// The record did not build on the applied state and changed nothing, here as anywhere.
+    /// The record did not build on the applied state, so it changed nothing on any node.
     Void,
 }
 
-/// How a record came into the applied state.
+/// How a record was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Published {
@@ -73,17 +70,17 @@ pub enum Published {
 }
 
 /// What to do when a replica and the leader differ.
-const WHOSE: &str = "This node's copy is damaged if the other followers have applied that frame: then remove its directory and \
+const ADVICE: &str = "This node's copy is damaged if the other followers have applied that frame: then remove its directory and \
 let it join again. If they stop at it too, the leader's copy is the damaged one: remove nothing, and restore a backup";
 
 /// Why a committed frame could not be applied. The node must stop.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ApplyError {
-    /// The disk.
+    /// An I/O error or damage.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The record is not one.
+    /// The record is malformed.
     #[error("frame {log_id}: {source}")]
     Record {
         /// The frame.
@@ -91,10 +88,10 @@ pub enum ApplyError {
         /// What is wrong with it.
         source: RecordError,
     },
-    /// This replica's page is not the one that the leader changed.
+    /// This replica's page differs from the leader's.
     #[error(
         "page {page} differs from the leader's after frame {log_id}: its checksum should be {expected:016x} and is \
-         {found:016x}. {WHOSE}"
+         {found:016x}. {ADVICE}"
     )]
     PageDiffers {
         /// The frame.
@@ -103,17 +100,17 @@ pub enum ApplyError {
         page: PageNumber,
         /// The checksum that came with the record.
         expected: u64,
-        /// The checksum of what this node has.
+        /// The checksum computed on this node.
         found: u64,
     },
-    /// The pages agree, but their sum does not.
-    #[error("the state's digest after frame {log_id} is {found} and should be {expected}. {WHOSE}")]
+    /// The changed pages match, but the digest does not.
+    #[error("the state's digest after frame {log_id} is {found} and should be {expected}. {ADVICE}")]
     DigestDiffers {
         /// The frame.
         log_id: LogId,
         /// The digest in the record.
         expected: Digest,
-        /// The digest of what this node has.
+        /// The digest computed on this node.
         found: Digest,
     },
 }
@@ -137,13 +134,13 @@ struct Decoded {
 }
 
 impl Store {
-    /// Applies the frame behind the last applied one.
+    /// Applies the next frame.
     ///
     /// # Panics
-    /// When the frame does not follow the applied state: the caller skipped one, or took one from another history.
+    /// If the frame does not follow the applied state, because the caller skipped a frame or mixed two histories.
     pub fn apply(&self, frame: &Frame) -> Result<Applied, ApplyError> {
         let applied = self.apply_frame(frame)?;
-        // Frames are applied by one thread at a time: the head is as this one left it.
+        // Only one thread applies at a time, so `head` still has this frame's state.
         self.marks.note(frame.frame_bytes(), || {
             (Mark::of(&self.head.lock().view.applied), self.journal.first_kept().next_index())
         });
@@ -176,10 +173,10 @@ impl Store {
         self.decode(&before, frame)
     }
 
-    /// Publishes the head of the staged batches if the frame is that batch.
+    /// Publishes the oldest staged batch if the frame contains it.
     fn publish_staged(&self, frame: &Frame) -> Option<Applied> {
         let mut head = self.head.lock();
-        if !same(&head.staged.front()?.payload, frame.payload()) {
+        if !same_payload(&head.staged.front()?.payload, frame.payload()) {
             return None;
         }
         let batch = head.staged.pop_front()?;
@@ -194,7 +191,7 @@ impl Store {
         Some(Applied::Record { first_txn, last_txn, how: Published::Staged(batch.id) })
     }
 
-    /// Makes `view` the applied state and drops what nobody can see any more of `pages`.
+    /// Makes `view` the applied state, and prunes the versions of `pages` that no snapshot needs.
     fn publish(&self, mut head: MutexGuard<'_, Head>, view: View, pages: &[PageNumber]) {
         let txn_id = view.applied.txn_id;
         let view = Arc::new(view);
@@ -208,13 +205,13 @@ impl Store {
         self.notify_memory();
     }
 
-    /// The head again, after a look at it under the batch lock.
+    /// Locks `head` again after decoding.
     ///
     /// # Panics
-    /// When it is not as it was: two threads apply frames, or something was staged without the batch lock.
-    fn head_as_it_was(&self, before: &Arc<View>) -> MutexGuard<'_, Head> {
+    /// If it has changed: two threads apply frames, or a batch was staged without the batch lock.
+    fn relock_head(&self, before: &Arc<View>) -> MutexGuard<'_, Head> {
         let head = self.head.lock();
-        assert!(Arc::ptr_eq(&head.view, before), "two frames are applied at a time");
+        assert!(Arc::ptr_eq(&head.view, before), "two frames are applied concurrently");
         assert!(head.staged.is_empty(), "something was staged while a record was decoded");
         head
     }
@@ -228,7 +225,7 @@ impl Store {
         let superblock = before.superblock;
         if !applied.is_changed_by(&record.header, superblock.timeline) {
             Counters::add(&self.counters.void_records, 1);
-            self.publish(self.head_as_it_was(before), View { applied, superblock }, &[]);
+            self.publish(self.relock_head(before), View { applied, superblock }, &[]);
             return Ok(Applied::Void);
         }
         let decoded = self.decode_pages(log_id, &record, bytes, &applied, superblock.page_count)?;
@@ -241,7 +238,7 @@ impl Store {
         applied.txn_id = last_txn;
         applied.digest = decoded.digest;
         applied.wall_time_micros = record.header.wall_time_micros;
-        let mut head = self.head_as_it_was(before);
+        let mut head = self.relock_head(before);
         head.allocator = None;
         self.publish(head, View { applied, superblock: decoded.superblock }, &pages);
         Counters::add(&self.counters.decoded_records, 1);
@@ -305,28 +302,26 @@ impl Store {
     }
 }
 
-/// The applied state moved on by one frame, its content unchanged.
+/// The applied state with its log position advanced over `frame`.
 fn advanced(view: &View, frame: &Frame) -> AppliedState {
-    let applied = &view.applied;
-    let expected = applied.log_id.map_or(0, |log_id| log_id.index.0 + 1);
-    assert_eq!(frame.log_id().index.0, expected, "a frame was skipped behind {:?}", applied.log_id);
-    assert!(frame.follows(applied.chain), "frame {} is of another history", frame.log_id());
-    AppliedState { log_id: Some(frame.log_id()), chain: frame.chain(), ..applied.clone() }
+    let end = view.applied.log_end();
+    assert_eq!(frame.log_id().index, end.next_index(), "a frame was skipped after {:?}", end.previous);
+    assert!(frame.follows(end.chain), "frame {} belongs to another history", frame.log_id());
+    AppliedState { log_id: Some(frame.log_id()), chain: frame.chain(), ..view.applied.clone() }
 }
 
-/// Whether two payloads are byte for byte the same. The frame of a staged batch mostly has the batch's own bytes, and one
-/// of another batch another hash: then megabytes need not be compared.
-fn same(staged: &Payload, committed: &Payload) -> bool {
+/// Compares two payloads. The hash or the pointer usually decides, which avoids comparing megabytes.
+fn same_payload(staged: &Payload, committed: &Payload) -> bool {
     let (a, b) = (staged.bytes(), committed.bytes());
     staged.hash() == committed.hash() && a.len() == b.len() && (a.as_ptr() == b.as_ptr() || a == b)
 }
 
-/// The full image at a place of a record that was checked.
+/// The full page image at offset `start` of a validated record.
 pub(crate) fn image_at(bytes: &[u8], start: usize) -> &Page {
     Page::from_ref(bytes[start..].first_chunk().expect("the record was checked to hold the image"))
 }
 
-/// Names a staged batch on this node, since it was started.
+/// Identifies a staged batch on this node. Not stable across restarts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BatchId(pub u64);
 
@@ -347,15 +342,15 @@ pub struct StagedBatch {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct StagedState {
-    /// Batches.
+    /// The number of batches.
     pub batches: usize,
     /// Bytes of their records and page versions.
     pub bytes: usize,
-    /// The newest staged txn id; the applied one if nothing is staged.
+    /// The newest staged txn id, or the applied txn id if nothing is staged.
     pub newest_txn: TxnId,
 }
 
-/// The applied state, the staged batches on top of it, and what the next batch builds on.
+/// The applied state and the staged batches on top of it.
 pub struct Head {
     pub(crate) view: Arc<View>,
     pub(crate) staged: VecDeque<StagedBatch>,
@@ -369,7 +364,7 @@ impl Head {
         Self { view, staged: VecDeque::new(), allocator: None, next_batch: BatchId(1) }
     }
 
-    /// What the next batch builds on: txn id, superblock and digest of the newest staged state.
+    /// The txn id, superblock and digest that the next batch builds on.
     pub(crate) fn newest(&self) -> (TxnId, Superblock, Digest) {
         match self.staged.back() {
             Some(batch) => (batch.last_txn, batch.superblock, batch.digest),
@@ -389,11 +384,10 @@ impl Store {
         }
     }
 
-    /// The allocator of the newest staged state, for a caller that holds the batch lock. Where there is none it is loaded,
-    /// which reads every bitmap: outside of `head`, and once, so that batches which change nothing find it.
+    /// The allocator of the newest staged state. The caller must hold the batch lock.
     ///
-    /// Until the batch lock is let go nothing else is staged or decoded, so no other superblock comes, and the allocator
-    /// that was loaded is still the newest state's.
+    /// Loading an allocator reads every bitmap, so it happens outside `head` and the result is cached. The batch lock
+    /// keeps the state from changing meanwhile.
     pub(crate) fn newest_allocator(&self) -> Result<Allocator, ReadError> {
         let view = {
             let head = self.head.lock();
@@ -410,27 +404,25 @@ impl Store {
         Ok(allocator)
     }
 
-    /// Drops every staged batch: they will never be applied from memory. Waits for an open batch to end.
+    /// Drops all staged batches. Waits for an open batch to finish first.
     pub fn drop_staged(&self) {
         let _exclusive = self.batch_lock.lock();
         let mut head = self.head.lock();
         self.drop_staged_locked(&mut head);
     }
 
-    /// As [`Self::drop_staged`], for a caller that holds the batch lock.
-    pub(super) fn drop_staged_locked(&self, head: &mut Head) -> bool {
-        let dropped = !head.staged.is_empty();
+    fn drop_staged_locked(&self, head: &mut Head) {
+        if head.staged.is_empty() {
+            return;
+        }
         for batch in head.staged.drain(..) {
             for number in &batch.pages {
                 self.versions.drop_version(*number, batch.last_txn);
             }
         }
-        if dropped {
-            // The allocator knew the dropped batches' pages.
-            head.allocator = None;
-            self.notify_memory();
-        }
-        dropped
+        // The allocator includes the dropped batches' pages.
+        head.allocator = None;
+        self.notify_memory();
     }
 
     pub(crate) fn note_mutations(&self, count: u64) {

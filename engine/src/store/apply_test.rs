@@ -11,10 +11,10 @@ use parking_lot::{Condvar, Mutex};
 use crate::engine::rig_test::{append, commit, create};
 use crate::store::Applied;
 
-/// Holds up every read of a data file while it is closed.
+/// Blocks every read of a data file while it is closed.
 #[derive(Default)]
 struct Gate {
-    /// Whether it is closed, and whether somebody stands at it.
+    /// Whether it is closed, and whether a reader is waiting.
     state: Mutex<(bool, bool)>,
     changed: Condvar,
 }
@@ -29,16 +29,16 @@ impl Gate {
         }
     }
 
-    fn wait_for_somebody(&self) {
+    fn wait_for_reader(&self) {
         let mut state = self.state.lock();
         while !state.1 {
             let waited = self.changed.wait_for(&mut state, Duration::from_secs(30));
-            assert!(!waited.timed_out(), "nobody reads the data file");
+            assert!(!waited.timed_out(), "the data file was not read");
         }
     }
 }
 
-/// A gate that is closed until this is dropped: also when a check fails, else whoever stands at it would never end.
+/// Keeps a gate closed until dropped. Dropping it during a panic releases the blocked reader.
 struct Closed<'a>(&'a Gate);
 
 impl<'a> Closed<'a> {
@@ -115,13 +115,13 @@ fn others_see_the_applied_state_while_a_record_is_decoded() {
         let (follower, frame) = (follower.clone(), frames[1].clone());
         move || follower.apply(&frame)
     });
-    gate.wait_for_somebody();
+    gate.wait_for_reader();
     let (answer, answered) = mpsc::channel();
     let asking = std::thread::spawn({
         let follower = follower.clone();
         move || answer.send((follower.status().decoded_records, follower.applied())).expect("waited for")
     });
-    let seen = answered.recv_timeout(Duration::from_secs(30)).expect("nobody waits for the disk to ask for the state");
+    let seen = answered.recv_timeout(Duration::from_secs(30)).expect("the state is available during I/O");
     assert_eq!(seen, (1, before), "the record is not applied yet");
     drop(closed);
     asking.join().expect("no panic");

@@ -1,8 +1,7 @@
-//! What is known to be damaged: bytes on disk that are not what was written.
+//! The register of known damage: bytes on disk that differ from the bytes written.
 //!
-//! A page that is in the register is not served, through no door and at no snapshot that would take it from the data
-//! file, until it is repaired; it is not the base of a change either, so no checkpoint writes what came from it. A page
-//! leaves the register when its bytes are right again: repaired, or written whole by a checkpoint.
+//! A registered page is never served from the data file and never used as the base of a change, so damage cannot
+//! spread. It leaves the register when a repair or a checkpoint rewrites it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,73 +9,44 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::SystemTime;
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{JournalPosition, LogId, PageNumber};
+use calamus_disk::ids::PageNumber;
 use parking_lot::Mutex;
 
 use crate::tree::page::Page;
 
-/// What is damaged.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[non_exhaustive]
-pub enum DamagedPart {
-    /// A page of the data file.
-    Page(PageNumber),
-    /// Some page of the data file holds an older content, and it is not known which: the sum of all of them is not the
-    /// digest that the finished checkpoint has. No repair: the node must be filled anew.
-    State,
-    /// A frame of the journal.
-    Frame(LogId),
-    /// The header of a segment, or the block before a group, which stands here and could not be made anew. No frame is
-    /// lost as long as the node runs; the next start would find that the journal ends here.
-    Block(JournalPosition),
-    /// A slot of `node.meta` or `vote`: mended at once from the other one, or from memory.
-    Slot,
-}
+pub use calamus_disk::error::DamagedPart;
 
-impl std::fmt::Display for DamagedPart {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Page(number) => write!(f, "page {number}"),
-            Self::State => f.write_str("the state as a whole"),
-            Self::Frame(log_id) => write!(f, "frame {log_id}"),
-            Self::Block(position) => write!(f, "the journal's block at {position}"),
-            Self::Slot => f.write_str("a slot"),
-        }
-    }
-}
-
-/// Who found it. A checkpoint reads nothing from the file, so it finds nothing.
+/// The activity that found the damage. Checkpoints never read the data file, so they are not listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FoundBy {
-    /// Somebody wanted the bytes.
+    /// An ordinary read.
     Read,
     /// The scrub: see [`crate::engine::scrub`].
     Scrub,
-    /// The opening of the directory.
+    /// Recovery, while opening the directory.
     Recovery,
 }
 
-/// Damage.
+/// A report of damage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Damage {
-    /// What.
+    /// The damaged part.
     pub part: DamagedPart,
     /// The file.
     pub file: PathBuf,
-    /// Where in the file, in bytes.
+    /// The byte offset in the file.
     pub offset: u64,
     /// What is wrong with it.
     pub what: String,
-    /// Who found it.
+    /// The activity that found it.
     pub found_by: FoundBy,
-    /// When.
+    /// When it was found.
     pub found_at: SystemTime,
 }
 
 impl Damage {
-    /// What a scrub, or a read, found at a place of a file.
     pub(crate) fn new(part: DamagedPart, error: &StorageError, found_by: FoundBy) -> Self {
         let (file, offset, what) = match error.damage() {
             Some((file, offset, what)) => (file.to_path_buf(), offset, what.to_owned()),
@@ -96,10 +66,10 @@ pub(crate) struct Register {
     repaired: AtomicU64,
 }
 
-/// What was offered for damaged pages of which it is not known what they must hold: see [`crate::engine::scrub`].
+/// Candidate contents for damaged pages whose expected checksum is unknown: see [`crate::engine::scrub`].
 pub(crate) type Offers = BTreeMap<PageNumber, Box<Page>>;
 
-/// How much damage there was, since the directory was opened.
+/// Damage counters since the directory was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct DamageCounts {
@@ -107,12 +77,12 @@ pub struct DamageCounts {
     pub open: u64,
     /// Parts that were found damaged.
     pub found: u64,
-    /// Parts that were, and are right again.
+    /// Parts that were repaired.
     pub repaired: u64,
 }
 
 impl Register {
-    /// Notes damage; whether it is new.
+    /// Registers damage. Returns whether it is new.
     pub(crate) fn note(&self, damage: Damage) -> bool {
         let mut list = self.list.lock();
         if list.contains_key(&damage.part) {
@@ -128,12 +98,12 @@ impl Register {
         }
         list.insert(damage.part, damage);
         drop(list);
-        // Who takes a page from the map asks the register behind its own mark: see `DataFile::read_first`.
+        // Pairs with the fence in `DataFile::read_first`, which marks a page verified and then checks the register.
         fence(Ordering::SeqCst);
         true
     }
 
-    /// Counts damage that was repaired in the moment when it was found.
+    /// Counts damage that was repaired as soon as it was found.
     pub(crate) fn note_mended(&self, damage: &Damage) {
         tracing::warn!(
             part = %damage.part, file = %damage.file.display(), offset = damage.offset, what = %damage.what,
@@ -143,17 +113,15 @@ impl Register {
         self.repaired.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether a page is damaged.
     pub(crate) fn has_page(&self, number: PageNumber) -> bool {
         self.pages.load(Ordering::SeqCst) > 0 && self.list.lock().contains_key(&DamagedPart::Page(number))
     }
 
-    /// What is known of a part.
     pub(crate) fn get(&self, part: DamagedPart) -> Option<Damage> {
         self.list.lock().get(&part).cloned()
     }
 
-    /// The part is right again, or gone; whether it was damaged.
+    /// Unregisters a part that was repaired or deleted. Returns whether it was registered.
     pub(crate) fn clear(&self, part: DamagedPart, how: &str) -> bool {
         let mut list = self.list.lock();
         if list.remove(&part).is_none() {
@@ -167,7 +135,7 @@ impl Register {
         true
     }
 
-    /// Forgets parts that are not there any more.
+    /// Unregisters the parts for which `keep` returns `false`.
     pub(crate) fn retain(&self, keep: impl Fn(&Damage) -> bool) {
         let gone: Vec<DamagedPart> =
             self.list.lock().values().filter(|damage| !keep(damage)).map(|damage| damage.part).collect();
@@ -176,7 +144,7 @@ impl Register {
         }
     }
 
-    /// All of it, pages first.
+    /// All registered damage, pages first.
     pub(crate) fn list(&self) -> Vec<Damage> {
         self.list.lock().values().cloned().collect()
     }

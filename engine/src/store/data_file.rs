@@ -1,31 +1,31 @@
-//! The data file: page `n` stands at byte `n * 8192`.
+//! The data file. Page `n` is at byte `n * 8192`.
 //!
-//! The first touch of a page goes through the Disk door and is verified; later reads use the map. What lies beyond the
-//! end of the file is a page of zeros: the file gets its length only when a checkpoint ends.
+//! The first read of a page is a verified `pread`; later reads use the memory map. Pages past the end of the file read
+//! as zeros, because a checkpoint sets the length only when it finishes.
 //!
-//! The map is touched only where a page has content in the state that is read. Beyond the end of the file it would be a
-//! SIGBUS, and the checkpointer cuts the file while others read it. Why that never meets, for whoever reads a page at a
-//! snapshot `s`, finds no version of it and so asks the file; `c` is the finished checkpoint, `t` the target of one that
-//! runs, and `c <= t <= s` (see [`crate::store::versions`]):
-//! - The page has content at `s`. Without a version it has not changed since `c`, so it has content at `t` too, and the
-//!   file is not cut below it.
-//! - The page is free at `s`. It may lie beyond the end that the file gets for `t`: the file shrank, and a later record
-//!   made it grow again around that page. Such a page is never in the map: a page is *verified*, which is what lets it
-//!   be read there, only after content was read through the door, and ceases to be so *before* it is zeroed or cut. Since
-//!   there is no version, it was freed by `c`, so that has happened; and nobody made it verified since, because whoever
-//!   saw content had a snapshot that `c` waited for, and who does not sees zeros, which verify nothing.
+//! # Why the map never faults
+//!
+//! The checkpointer truncates the file while readers use the map, and touching the map past the end raises SIGBUS. Take
+//! a reader at snapshot `s` that finds no version of a page. Let `c` be the finished checkpoint and `t` the target of a
+//! running one, so `c <= t <= s` (see [`crate::store::versions`]).
+//! - If the page is allocated at `s`, it has not changed since `c`. So it is allocated at `t`, and truncation keeps it.
+//! - If the page is free at `s`, it may lie past the end at `t`, but it is not read through the map. Only *verified*
+//!   pages are, and a checkpoint clears that flag *before* it zeroes or truncates a page. The page was already free at
+//!   `c`, so its flag was cleared. No reader has set it since: `c` waited for all snapshots that saw content, and
+//!   reading zeros does not set it.
 //!
 //! # Read errors
 //!
-//! A page that the disk cannot read is damaged. The error may be temporary, and a database alone has no peer to repair it
-//! from, so later reads try the disk again. They accept only what a first read would accept, and write nothing.
+//! An unreadable page counts as damaged. The error may be temporary, and an embedded database has no peer to repair
+//! from, so later reads retry the disk. A retry verifies the page like a first read, and writes nothing.
 //!
 //! # Zeroed pages
 //!
-//! A page of zeros is a valid free page, so its checksum cannot show that the disk erased it. The file's allocation bitmap
-//! can. A page that is read from the file has not changed from `c` to `s`, and a bitmap in the file that passes its checksum
-//! is of a state from `c` to `t`: the page's bit is the same in all of these. That needs a file that held one state when it
-//! was opened. Blind replay may write a page without its bitmap, so after it only the digest finds a zeroed page.
+//! A page of zeros is a valid free page, so its checksum cannot show that the disk erased it. The file's allocation
+//! bitmap can. A page that is read from the file has not changed from `c` to `s`, and a valid bitmap in the file dates
+//! from between `c` and `t`. So that bitmap has the right bit for the page. This requires that the file held a single
+//! state when it was opened. Blind replay may write a page without its bitmap, so afterwards only the digest detects a
+//! zeroed page.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -39,20 +39,19 @@ use calamus_disk::ids::PageNumber;
 use calamus_disk::{Disk, DiskFile, FileMap, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::store::PageSums;
 use crate::store::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
-use crate::store::page_tables::{PageBits, Recheck};
+use crate::store::page_tables::{PageBits, PageChecksums, Recheck};
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};
 use crate::tree::raw::mapped_page;
 
-/// Free runs from this length on are punched; shorter ones are written as zeros. A punch of one page costs 145 us and
-/// slows the journal's syncs to a third (design brief, part 6).
+/// Free runs of at least this length are punched; shorter runs are overwritten with zeros. Punching a single page takes
+/// 145 us and cuts the journal's sync rate to a third.
 pub(crate) const PUNCH_FROM_PAGES: u32 = 32;
-/// The most that is cut off the file's end by one call.
-const CUT_BYTES: u64 = 128 << 20;
-/// Pages of long values written by one call, 256 KiB.
+/// The most bytes that one call truncates.
+const TRUNCATE_STEP_BYTES: u64 = 128 << 20;
+/// Overflow pages per write: 256 KiB.
 const PAGES_PER_CALL: usize = 32;
 /// A failed read that took this long is not repeated at once: a disk may spend seconds on a bad sector.
 const SLOW_READ: Duration = Duration::from_millis(100);
@@ -73,15 +72,12 @@ pub(crate) struct DataFile {
     verified: PageBits,
     /// Without it, a page stays verified.
     recheck: Option<Recheck>,
-    /// What each page must hold.
-    sums: PageSums,
-    /// Which pages do not.
+    checksums: PageChecksums,
     register: Register,
-    /// What was offered for pages of which that is not known.
     offers: Mutex<Offers>,
-    /// Pages that are damaged by a read error, and when the disk may be tried again.
+    /// Unreadable pages, and the earliest time to retry each.
     unreadable: Mutex<BTreeMap<PageNumber, Instant>>,
-    /// The page count of the one state that the file held when it was opened; 0 if it may have held a mixture.
+    /// The page count at opening if the file held a single state; otherwise 0.
     pages_at_open: AtomicU32,
 }
 
@@ -96,7 +92,7 @@ fn zero_page() -> &'static Page {
 }
 
 impl DataFile {
-    /// Makes a data file that holds `pages` from page 0 on, durable.
+    /// Creates and syncs a data file that starts with `pages`.
     pub(crate) fn create(disk: &dyn Disk, path: &Path, pages: &[Box<Page>]) -> Result<(), StorageError> {
         let file = disk.open(path, OpenMode::CreateNew)?;
         let parts: Vec<IoSlice<'_>> = pages.iter().map(|page| IoSlice::new(page.bytes())).collect();
@@ -104,18 +100,27 @@ impl DataFile {
         file.sync_data()
     }
 
-    /// Opens a data file; the map has room for `map_bytes`, or for less where the machine has no such addresses. Pages
-    /// behind the map are read.
+    /// Opens a data file and maps up to `map_bytes`, as the address space allows. Pages beyond the map use `pread`.
     pub(crate) fn open(disk: &dyn Disk, path: &Path, mode: OpenMode, map_bytes: u64) -> Result<Self, StorageError> {
         let file = disk.open(path, mode)?;
         let map = file.map(map_bytes)?;
         let map_bytes = map.as_ref().map_or(0, FileMap::bytes);
-        let (verified, sums, register) = (PageBits::default(), PageSums::default(), Register::default());
-        let (offers, unreadable, pages_at_open) = Default::default();
-        Ok(Self { file, map, map_bytes, verified, recheck: None, sums, register, offers, unreadable, pages_at_open })
+        let (verified, checksums, register, offers, unreadable, pages_at_open) = Default::default();
+        Ok(Self {
+            file,
+            map,
+            map_bytes,
+            verified,
+            recheck: None,
+            checksums,
+            register,
+            offers,
+            unreadable,
+            pages_at_open,
+        })
     }
 
-    /// The same, which verifies mapped pages again if `wanted`.
+    /// Enables or disables periodic rechecks of mapped pages.
     pub(crate) fn rechecking(self, wanted: bool) -> Self {
         Self { recheck: wanted.then(Recheck::new), ..self }
     }
@@ -131,19 +136,18 @@ impl DataFile {
         Ok(())
     }
 
-    /// The file's name.
     #[must_use]
     pub(crate) fn path(&self) -> PathBuf {
         self.file.path().to_path_buf()
     }
 
-    /// The page as the file has it; verified.
+    /// Reads a verified page.
     pub(crate) fn read(&self, number: PageNumber) -> Result<PageRef<'_>, StorageError> {
         if let Some(map) = &self.map
             && self.verified.contains(number)
         {
             let page = mapped_page(map, number);
-            let is_sound = || self.sums.get(number) == Some(page.checksum()) && checksum::verify(number, page);
+            let is_sound = || self.checksums.get(number) == Some(page.checksum()) && checksum::verify(number, page);
             if self.recheck.as_ref().is_none_or(|recheck| recheck.passes(number, is_sound)) {
                 return Ok(PageRef::Mapped(page));
             }
@@ -152,7 +156,7 @@ impl DataFile {
     }
 
     /// The page in the map, if it was verified.
-    pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {
+    pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         let map = self.map.as_ref()?;
         self.verified.contains(number).then(|| mapped_page(map, number))
     }
@@ -174,8 +178,8 @@ impl DataFile {
             && offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes
         {
             self.verified.insert(number);
-            // Whoever finds damage puts it into the register, and then takes away the mark; here it is the other way
-            // round. One of the two sees what the other did.
+            // `note` registers damage and then clears the flag. The order here is the reverse, so at least one side
+            // sees the other's write.
             fence(Ordering::SeqCst);
             if let Some(damage) = self.damage_of(number) {
                 self.verified.remove(number);
@@ -186,7 +190,7 @@ impl DataFile {
         Ok(PageRef::Version(Arc::from(page)))
     }
 
-    /// As [`Self::read_unverified`], and a page that the disk cannot read is registered as damaged.
+    /// Like [`Self::read_unverified`], but registers an unreadable page as damaged.
     pub(crate) fn read_or_note(
         &self,
         number: PageNumber,
@@ -214,7 +218,7 @@ impl DataFile {
         self.unreadable.lock().insert(number, Instant::now() + pause);
     }
 
-    /// Tries the disk again for a page that it could not read, one thread at a time; whether the damage is gone.
+    /// Retries an unreadable page, on one thread at a time. Returns whether the page is now intact.
     pub(crate) fn retry_unreadable(&self, number: PageNumber) -> bool {
         let began = Instant::now();
         let mut unreadable = self.unreadable.lock();
@@ -235,26 +239,26 @@ impl DataFile {
         is_sound
     }
 
-    /// Compares what was read of a page, of which the caller knows that it stands in the file, with what it must be. What
-    /// does not fit is noted, and served to nobody from now on.
+    /// Verifies a page read from the file, and registers it as damaged on a mismatch. The caller must know that the
+    /// file's copy is current.
     pub(crate) fn compare(&self, number: PageNumber, page: &Page, found_by: FoundBy) {
         if let Some(what) = self.mismatch(number, page) {
             self.note(number, &what, found_by);
         }
     }
 
-    /// What is wrong with a page that was read, if anything.
+    /// Describes the page's defect, if any.
     fn mismatch(&self, number: PageNumber, page: &Page) -> Option<String> {
         let found = page.checksum();
         if !checksum::verify(number, page) {
             return Some(format!("it does not match its checksum {found:016x}"));
         }
-        if found == 0 && self.sums.get(number).is_none() && self.is_allocated(number) {
+        if found == 0 && self.checksums.get(number).is_none() && self.is_allocated(number) {
             return Some("it is all zeros, and is not a free page".to_owned());
         }
-        let expected = self.sums.get_or_adopt(number, found);
+        let expected = self.checksums.get_or_adopt(number, found);
         (expected != found)
-            .then(|| format!("its checksum is {found:016x} and should be {expected:016x}: it is an old content"))
+            .then(|| format!("its checksum is {found:016x} and should be {expected:016x}: it has old content"))
     }
 
     /// Whether the file's own bitmap proves that a page is in use: see "Zeroed pages" above.
@@ -267,7 +271,7 @@ impl DataFile {
         place == number || (checksum::verify(place, &bitmap) && alloc::is_set(&bitmap, number))
     }
 
-    /// A page is damaged.
+    /// Registers a page as damaged.
     pub(crate) fn note(&self, number: PageNumber, what: &str, found_by: FoundBy) {
         let error = self.damaged_page(number, what.to_owned());
         self.register.note(Damage::new(DamagedPart::Page(number), &error, found_by));
@@ -287,63 +291,63 @@ impl DataFile {
         Some(self.damaged_page(number, known.what))
     }
 
-    /// What is damaged.
     pub(crate) fn register(&self) -> &Register {
         &self.register
     }
 
-    /// What the pages must hold.
-    pub(crate) fn sums(&self) -> &PageSums {
-        &self.sums
+    /// The expected checksum of each page.
+    pub(crate) fn sums(&self) -> &PageChecksums {
+        &self.checksums
     }
 
-    /// What was offered for pages of which it is not known what they must hold.
     pub(crate) fn offers(&self) -> MutexGuard<'_, Offers> {
         self.offers.lock()
     }
 
-    /// A checkpoint has written these pages and synced them: this is what the file holds. Said before their versions go.
+    /// Records the checksums of the pages that a checkpoint has written and synced. Call it before dropping their
+    /// versions.
     pub(crate) fn written(&self, pages: &[(PageNumber, u64)]) {
         for (number, checksum) in pages {
-            self.sums.set(*number, *checksum);
+            self.checksums.set(*number, *checksum);
             if self.register.has_page(*number) {
-                self.register.clear(DamagedPart::Page(*number), "a checkpoint has written it anew");
+                self.register.clear(DamagedPart::Page(*number), "a checkpoint has rewritten it");
             }
         }
     }
 
-    /// Writes a damaged page, which must hold this, and makes it durable: see [`crate::engine::scrub`].
+    /// Durably overwrites a damaged page with its correct content, and reads it back. See [`crate::engine::scrub`].
     pub(crate) fn repair(&self, number: PageNumber, page: &Page) -> Result<(), StorageError> {
         self.file.write_at(&[IoSlice::new(page.bytes())], offset_of(number))?;
         self.file.sync_data()?;
         let mut found = Page::zeroed();
         self.read_from_disk(number, found.bytes_mut())?;
         if found.bytes() != page.bytes() {
-            return Err(self.damaged_page(number, "it was written anew, and the disk does not have it".to_owned()));
+            return Err(self.damaged_page(number, "it was rewritten, but the disk lost the write".to_owned()));
         }
-        self.sums.set(number, page.checksum());
+        self.checksums.set(number, page.checksum());
         self.register.clear(DamagedPart::Page(number), "repaired");
         Ok(())
     }
 
-    /// Fills `buffer` from a page on, from the disk and not from what is cached; what lies beyond the end is zeros.
+    /// Reads pages starting at `first`, bypassing the page cache. Bytes past the end of the file are zeros.
     pub(crate) fn read_from_disk(&self, first: PageNumber, buffer: &mut [u8]) -> Result<(), StorageError> {
         let got = self.file.read_past_cache(buffer, offset_of(first))?;
         buffer[got..].fill(0);
         Ok(())
     }
 
-    /// The page's bytes as the file has them, whatever they are; `None` where the file does not reach.
+    /// Reads a page without verifying it. Returns `None` past the end of the file.
     pub(crate) fn read_unverified(&self, number: PageNumber) -> Result<Option<Box<Page>>, StorageError> {
         let mut page = Page::zeroed();
         let got = self.file.read_at(page.bytes_mut(), offset_of(number))?;
-        // A page cut short by the end of the file was never finished, so it is made whole by replay: zeros for the rest.
+        // A partial last page comes from an unfinished write. Its rest reads as zeros, and replay completes it.
         Ok((got > 0).then_some(page))
     }
 
-    /// Writes pages that follow each other; `wrote` hears after each call how many pages it wrote. One call a page: the page cache keeps
-    /// what one call wrote in one folio, and a later change of one page of it would write all of it again. Pages of a long
-    /// value only ever change together, so those go in larger calls.
+    /// Writes consecutive pages, and passes the page count of each write to `wrote`.
+    ///
+    /// Each page gets its own write: the page cache keeps one write in one folio, and later writes back the whole folio
+    /// for any change. Overflow pages only change together, so they share larger writes.
     pub(crate) fn write_run(
         &self,
         first: PageNumber,
@@ -363,9 +367,9 @@ impl DataFile {
         Ok(())
     }
 
-    /// Makes a run of pages zero, and gives the space back where that is cheap.
+    /// Zeroes a run of pages. Punches a hole if the run is long enough.
     pub(crate) fn zero_run(&self, first: PageNumber, count: u32) -> Result<(), StorageError> {
-        self.take_from_the_map(first.0..first.0 + count);
+        self.clear_verified(first.0..first.0 + count);
         if count >= PUNCH_FROM_PAGES {
             return self.file.punch(offset_of(first), u64::from(count) * PAGE_BYTES as u64);
         }
@@ -373,19 +377,19 @@ impl DataFile {
         self.file.write_at(&zeros, offset_of(first))
     }
 
-    /// Gives the file the length of `page_count` pages.
+    /// Truncates or extends the file to `page_count` pages.
     pub(crate) fn set_page_count(&self, page_count: u32) -> Result<(), StorageError> {
         let length = u64::from(page_count) * PAGE_BYTES as u64;
         let old = self.file.len()?;
         if old > length {
             let end = u32::try_from(old.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
-            self.take_from_the_map(page_count..end);
+            self.clear_verified(page_count..end);
         }
-        // In steps, since the kernel lets nobody fault in a page of the file while it cuts: see `checkpoint/run.rs`. What a crash
-        // leaves between two of them is a file that is too long, as before the first.
+        // Truncation blocks page faults on the file, so it is done in steps. A crash between steps leaves a file that
+        // is too long, just like a crash before the first.
         let mut end = old;
         while end > length {
-            end = length.max(end.saturating_sub(CUT_BYTES));
+            end = length.max(end.saturating_sub(TRUNCATE_STEP_BYTES));
             self.file.set_len(end)?;
         }
         if end < length {
@@ -394,14 +398,13 @@ impl DataFile {
         Ok(())
     }
 
-    /// Pages that are free from a running checkpoint on are not read through the map any more.
-    fn take_from_the_map(&self, pages: std::ops::Range<u32>) {
+    /// Stops reads of these pages through the map.
+    fn clear_verified(&self, pages: std::ops::Range<u32>) {
         for number in pages {
             self.verified.remove(PageNumber(number));
         }
     }
 
-    /// Makes all of it durable.
     pub(crate) fn sync(&self) -> Result<(), StorageError> {
         self.file.sync_data()
     }
@@ -411,7 +414,7 @@ impl DataFile {
         self.file.len()
     }
 
-    /// Fills `buffer` from a page on, as the file is; what lies beyond its end is zeros.
+    /// Reads unverified pages starting at `first`. Bytes past the end of the file are zeros.
     pub(crate) fn copy_raw(&self, first: PageNumber, buffer: &mut [u8]) -> Result<(), StorageError> {
         let got = self.file.read_at(buffer, offset_of(first))?;
         buffer[got..].fill(0);

@@ -6,36 +6,39 @@ use super::*;
 
 const PAGES: u32 = 100;
 
-/// Looks, before each change of the file, that no page that it takes away can be read through the map.
-struct Watched {
+/// Checks before each change that the affected pages are no longer read through the map.
+struct MapCheckingFile {
     inner: Arc<dyn DiskFile>,
     data: Arc<OnceLock<Weak<DataFile>>>,
 }
 
-impl Watched {
-    fn goes(&self, from: u64, to: u64) {
+impl MapCheckingFile {
+    fn assert_unmapped(&self, from: u64, to: u64) {
         let Some(data) = self.data.get().and_then(Weak::upgrade) else { return };
         for number in from / PAGE_BYTES as u64..to.div_ceil(PAGE_BYTES as u64) {
             let number = PageNumber(u32::try_from(number).expect("small"));
-            assert!(!data.verified.contains(number), "page {number} goes, and may be read through the map");
+            assert!(
+                !data.verified.contains(number),
+                "page {number} is being removed, but is still read through the map"
+            );
         }
     }
 }
 
-impl FileInFront for Watched {
+impl FileInFront for MapCheckingFile {
     fn behind(&self) -> &dyn DiskFile {
         &*self.inner
     }
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        self.goes(offset, offset + parts.iter().map(|part| part.len() as u64).sum::<u64>());
+        self.assert_unmapped(offset, offset + parts.iter().map(|part| part.len() as u64).sum::<u64>());
         self.inner.write_at(parts, offset)
     }
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
-        self.goes(length, self.inner.len()?);
+        self.assert_unmapped(length, self.inner.len()?);
         self.inner.set_len(length)
     }
     fn punch(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        self.goes(offset, offset + length);
+        self.assert_unmapped(offset, offset + length);
         self.inner.punch(offset, length)
     }
 }
@@ -51,10 +54,10 @@ fn file(path: &Path) -> Arc<DataFile> {
         })
         .collect();
     let disk = RealDisk::new();
-    DataFile::create(&disk, path, &pages).expect("made");
+    DataFile::create(&disk, path, &pages).expect("created");
     let mut data = DataFile::open(&disk, path, OpenMode::Write, 1 << 30).expect("opens");
     let place = Arc::new(OnceLock::new());
-    data.file = Arc::new(Watched { inner: data.file, data: place.clone() });
+    data.file = Arc::new(MapCheckingFile { inner: data.file, data: place.clone() });
     let data = Arc::new(data);
     place.set(Arc::downgrade(&data)).expect("once");
     for number in (0..PAGES).map(PageNumber) {
@@ -65,7 +68,7 @@ fn file(path: &Path) -> Arc<DataFile> {
 }
 
 #[test]
-fn pages_leave_the_map_before_they_are_zeroed_or_cut_and_free_ones_never_enter_it() {
+fn zeroed_truncated_and_free_pages_are_not_read_through_the_map() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let data = file(&home.path().join("data"));
     // A run that is written, one that is punched, and the end of the file.
@@ -83,7 +86,7 @@ fn pages_leave_the_map_before_they_are_zeroed_or_cut_and_free_ones_never_enter_i
         }
     }
     assert!(data.verified.contains(PageNumber(8)) && data.verified.contains(PageNumber(89)));
-    // A file that grows again has the pages back as free ones.
+    // After the file grows again, those pages are free.
     data.set_page_count(PAGES).expect("grown");
     data.read(PageNumber(95)).expect("readable");
     assert!(!data.verified.contains(PageNumber(95)));

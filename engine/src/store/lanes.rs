@@ -1,30 +1,26 @@
-//! A lock in parts, for what many threads use often and few ever change.
+//! A lock sharded by thread, for data that many threads read and few change.
 //!
-//! Each thread has a lane, and what is done often takes the lock of that lane alone: no other thread writes to its cache
-//! lines, so the lock and the reference counts behind it cost what they cost one thread. What concerns everybody takes
-//! the locks of all lanes, in their order, and is then as exclusive as under one lock: whatever the argument for one lock
-//! is, it stands.
+//! Frequent operations lock only their thread's lane, so threads do not share cache lines. Global operations lock all
+//! lanes in order, which is as exclusive as a single lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// More lanes than threads read at a time on most machines. Two threads in one lane wait for each other, and no more.
+/// More than the concurrent readers on most machines. Threads that share a lane merely contend for its lock.
 const LANES: usize = 16;
 
-/// The lock of a lane, in cache lines of its own (processors fetch them in pairs).
+/// One lane, aligned to two cache lines because processors fetch them in pairs.
 #[repr(align(128))]
 pub struct Lane<T>(Mutex<T>);
 
 impl<T> Lane<T> {
-    /// Takes this lane's lock.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock()
     }
 }
 
-/// All lanes.
 pub struct Lanes<T>([Arc<Lane<T>>; LANES]);
 
 fn my_number() -> usize {
@@ -34,7 +30,7 @@ fn my_number() -> usize {
 }
 
 impl<T> Lanes<T> {
-    /// Lanes that each begin with what `make` gives.
+    /// Initializes each lane with `make`.
     pub fn new(make: impl Fn() -> T) -> Self {
         Self(std::array::from_fn(|_| Arc::new(Lane(Mutex::new(make())))))
     }
@@ -44,7 +40,6 @@ impl<T> Lanes<T> {
         &self.0[my_number()]
     }
 
-    /// The locks of all lanes.
     pub fn lock_all(&self) -> AllLanes<'_, T> {
         AllLanes { lanes: self, guards: std::array::from_fn(|number| self.0[number].lock()) }
     }
@@ -57,17 +52,15 @@ pub struct AllLanes<'a, T> {
 }
 
 impl<'a, T> AllLanes<'a, T> {
-    /// What all lanes hold.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.guards.iter().map(|guard| &**guard)
     }
 
-    /// What all lanes hold, to change.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.guards.iter_mut().map(|guard| &mut **guard)
     }
 
-    /// The lane of this thread, and what it holds.
+    /// This thread's lane and its value.
     pub fn mine(&mut self) -> (&'a Arc<Lane<T>>, &mut T) {
         let number = my_number();
         (&self.lanes.0[number], &mut *self.guards[number])

@@ -1,10 +1,8 @@
-//! States that the journal passed through, by the index of the frame behind each: so that a reader who knows a txn id finds
-//! the frame that comes next, and the state that it must build on.
+//! A sparse index from txn ids to log positions. A change feed uses it to find the frame that follows a transaction.
 //!
-//! A mark is made with about every [`MARK_EVERY_BYTES`] that are applied, so what is in memory is small beside the journal,
-//! and what has to be read to find a place in between is little. Marks are not on disk. After a start there are those of
-//! what recovery applied; older ones are made when somebody asks (`feed/survey.rs`). Those whose next frame is purged are of no
-//! use, and go when the next one is made: so there are no more than the journal has mebibytes, whether anybody asks or not.
+//! Applying adds a mark every [`MARK_EVERY_BYTES`], which keeps both the index and the scan from a mark short. Marks
+//! are not on disk: after a restart, feeds rebuild older marks on demand. Applying also drops the marks of purged
+//! frames, so the index stays bounded when no feed uses it.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +11,9 @@ use parking_lot::Mutex;
 
 use crate::store::AppliedState;
 
-/// So many bytes of frames are applied between two marks.
 const MARK_EVERY_BYTES: u64 = 1 << 20;
 
-/// A state, and the frame behind it.
+/// An applied state and its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mark {
     /// The frame that comes next.
@@ -30,7 +27,6 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Of the applied state.
     pub(crate) fn of(state: &AppliedState) -> Self {
         let next = state.log_id.map_or(LogIndex(0), |log_id| log_id.index.next());
         Self { next, chain: state.chain, txn_id: state.txn_id, digest: state.digest }
@@ -38,18 +34,17 @@ impl Mark {
 }
 
 #[derive(Default)]
-struct Inner {
+struct MarkIndex {
     by_next: BTreeMap<LogIndex, Mark>,
     bytes_since: u64,
 }
 
 /// The marks of a generation.
 #[derive(Default)]
-pub(crate) struct Marks(Mutex<Inner>);
+pub(crate) struct Marks(Mutex<MarkIndex>);
 
 impl Marks {
-    /// A frame of so many bytes was applied. When a mark is due, `state` is asked for it, and for the first frame that the
-    /// journal holds.
+    /// Counts an applied frame. When a mark is due, `state` supplies it, together with the first retained index.
     pub(super) fn note(&self, frame_bytes: usize, state: impl FnOnce() -> (Mark, LogIndex)) {
         let mut inner = self.0.lock();
         inner.bytes_since += frame_bytes as u64;
@@ -61,13 +56,11 @@ impl Marks {
         }
     }
 
-    /// Adds one.
     pub(crate) fn add(&self, mark: Mark) {
         self.0.lock().by_next.insert(mark.next, mark);
     }
 
-    /// The marks whose next frame is there, where the journal begins with `first`: the last one of a state not behind
-    /// `txn_id`, and the oldest. Those whose next frame is purged are forgotten.
+    /// Drops the marks before index `first`. Returns the newest mark at or before `txn_id`, and the oldest mark.
     pub(crate) fn around(&self, txn_id: TxnId, first: LogIndex) -> (Option<Mark>, Option<Mark>) {
         let mut inner = self.0.lock();
         inner.by_next = inner.by_next.split_off(&first);
@@ -85,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_mark_that_is_not_behind_is_found_and_those_of_purged_frames_are_forgotten() {
+    fn lookup_finds_the_nearest_earlier_mark_and_drops_purged_marks() {
         let marks = Marks::default();
         for (next, txn_id) in [(3, 10), (7, 20), (9, 20), (12, 40)] {
             marks.add(mark(next, txn_id));
@@ -100,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_made_with_every_so_many_bytes() {
+    fn marks_are_added_at_regular_intervals() {
         let marks = Marks::default();
         for next in 1..=10 {
             marks.note(300 << 10, || (mark(next, next), LogIndex(0)));
@@ -110,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_nobody_watches_keeps_no_marks_of_purged_frames() {
+    fn purged_marks_are_dropped_without_lookups() {
         let marks = Marks::default();
         for next in 1..=100_u64 {
             marks.note(1 << 20, || (mark(next, next), LogIndex(next.saturating_sub(3))));

@@ -1,7 +1,7 @@
-//! `node.meta`: who this node is, and how far its data file is. One value in two slots.
+//! `node.meta`: the node's identity and the progress of its checkpoints.
 //!
 //! ```text
-//! payload of a slot (little endian), see [`crate::store::slots`] for what is around it
+//! payload of a slot (little endian); slots.rs describes the slot
 //!   u32 format version (1), u32 zero
 //!   u64 generation
 //!   u128 cluster id, u64 raft id
@@ -11,32 +11,33 @@
 //!   u8 + log id: purge point
 //!   u64 segment bytes
 //! state: u8 + log id, u64 txn id, u128 digest, u64 chain, u64 wall time, u8 + (log id, u32 length, bytes) membership
-//! log id: u64 term, u64 index; the u8 before an optional part is 1 if it is there, else 0
+//! log id: u64 term, u64 index; the u8 before an optional part is 1 if it is present, else 0
 //! ```
 
-use bytes::Bytes;
-use calamus_disk::ids::{ClusterId, Digest, Generation, LogId, LogIndex, NEVER_REACHED, RaftId, Term, TxnId};
+use bytes::{BufMut, Bytes};
+use calamus_disk::ids::{ClusterId, Digest, Generation, LogId, NEVER_REACHED, RaftId, TxnId};
 
 use crate::store::AppliedState;
+use crate::store::record::{FieldReader, RecordError};
 use crate::store::slots::room_bytes;
 
 /// The size of a slot of `node.meta`, in bytes.
 pub const SLOT_BYTES: u64 = 16 << 10;
 /// The largest membership that fits, in bytes.
 pub const MAX_MEMBERSHIP_BYTES: usize = 12 << 10;
-// What is left is for everything else: names and addresses are short.
+// Leaves 2 KiB for all other fields; names and addresses are short.
 const _: () = assert!(MAX_MEMBERSHIP_BYTES + (2 << 10) <= room_bytes(SLOT_BYTES));
 
 const FORMAT_VERSION: u32 = 1;
 
-/// Who a node is. Exhaustive: whoever makes a node must fill in all of it.
+/// A node's identity. Exhaustive: creating a node requires every field.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeIdentity {
     /// The cluster that it belongs to.
     pub cluster_id: ClusterId,
-    /// Its identity in the consensus, drawn when the directory was made.
+    /// Its id in the consensus, chosen at random when the directory was created.
     pub raft_id: RaftId,
-    /// What the operator calls it.
+    /// The name that the operator gave it.
     pub name: String,
     /// Where it listens: HOST:PORT.
     pub listen: String,
@@ -49,172 +50,114 @@ pub struct NodeIdentity {
 pub struct NodeMeta {
     /// The `gN` that is in use.
     pub generation: Generation,
-    /// Who the node is.
+    /// The node's identity.
     pub identity: NodeIdentity,
     /// The finished checkpoint.
     pub checkpoint: AppliedState,
     /// How far the data file may have been written.
     pub target: AppliedState,
-    /// Frames up to here may be gone.
+    /// Frames up to this one may have been purged.
     pub purged: Option<LogId>,
     /// The size of a journal segment, in bytes; fixed for a directory.
     pub segment_bytes: u64,
 }
 
-struct Writer(Vec<u8>);
-
-impl Writer {
-    fn put<const N: usize>(&mut self, bytes: [u8; N]) {
-        self.0.extend_from_slice(&bytes);
-    }
-
-    fn string(&mut self, text: &str) {
-        self.put(u16::try_from(text.len()).expect("names and addresses are short").to_le_bytes());
-        self.0.extend_from_slice(text.as_bytes());
-    }
-
-    fn log_id(&mut self, log_id: Option<LogId>) {
-        self.put([u8::from(log_id.is_some())]);
-        if let Some(log_id) = log_id {
-            self.put(log_id.term.0.to_le_bytes());
-            self.put(log_id.index.0.to_le_bytes());
-        }
-    }
-
-    fn state(&mut self, state: &AppliedState) {
-        self.log_id(state.log_id);
-        self.put(state.txn_id.0.to_le_bytes());
-        self.put(state.digest.0.to_le_bytes());
-        self.put(state.chain.to_le_bytes());
-        self.put(state.wall_time_micros.to_le_bytes());
-        self.log_id(state.membership.as_ref().map(|(log_id, _)| *log_id));
-        if let Some((_, bytes)) = &state.membership {
-            assert!(bytes.len() <= MAX_MEMBERSHIP_BYTES, "a membership of {} bytes", bytes.len());
-            self.put(u32::try_from(bytes.len()).expect("bounded").to_le_bytes());
-            self.0.extend_from_slice(bytes);
-        }
+fn put_log_id(out: &mut Vec<u8>, log_id: Option<LogId>) {
+    out.put_u8(log_id.is_some().into());
+    if let Some(log_id) = log_id {
+        out.put_u64_le(log_id.term.0);
+        out.put_u64_le(log_id.index.0);
     }
 }
 
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], &'static str> {
-        let (part, rest) = self.0.split_at_checked(count).ok_or("it ends too early")?;
-        self.0 = rest;
-        Ok(part)
-    }
-
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
-        Ok(self.take(N)?.try_into().expect("as many as asked for"))
-    }
-
-    fn u64(&mut self) -> Result<u64, &'static str> {
-        Ok(u64::from_le_bytes(self.array()?))
-    }
-
-    fn counter(&mut self) -> Result<u64, &'static str> {
-        Some(self.u64()?).filter(|number| *number < NEVER_REACHED).ok_or("a term, an index or a txn id out of reach")
-    }
-
-    fn flag(&mut self) -> Result<bool, &'static str> {
-        match self.array::<1>()?[0] {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err("a mark that is neither 0 nor 1"),
-        }
-    }
-
-    fn string(&mut self) -> Result<String, &'static str> {
-        let length = u16::from_le_bytes(self.array()?);
-        let bytes = self.take(usize::from(length))?.to_vec();
-        String::from_utf8(bytes).map_err(|_| "text that is not UTF-8")
-    }
-
-    fn log_id(&mut self) -> Result<Option<LogId>, &'static str> {
-        if !self.flag()? {
-            return Ok(None);
-        }
-        Ok(Some(LogId { term: Term(self.counter()?), index: LogIndex(self.counter()?) }))
-    }
-
-    fn state(&mut self) -> Result<AppliedState, &'static str> {
-        let log_id = self.log_id()?;
-        let txn_id = TxnId(self.counter()?);
-        let digest = Digest(u128::from_le_bytes(self.array()?));
-        let chain = self.u64()?;
-        let wall_time_micros = self.u64()?;
-        let membership = match self.log_id()? {
-            Some(log_id) => {
-                let length = u32::from_le_bytes(self.array()?) as usize;
-                Some((log_id, Bytes::copy_from_slice(self.take(length)?)))
-            }
-            None => None,
-        };
-        Ok(AppliedState { log_id, txn_id, digest, chain, membership, wall_time_micros })
-    }
-}
-
-/// A state as `node.meta` has it.
+/// Encodes a state in the format of `node.meta`.
 #[must_use]
 pub fn encode_state(state: &AppliedState) -> Vec<u8> {
-    let mut out = Writer(Vec::with_capacity(128));
-    out.state(state);
-    out.0
+    let mut out = Vec::with_capacity(128);
+    put_log_id(&mut out, state.log_id);
+    out.put_u64_le(state.txn_id.0);
+    out.put_u128_le(state.digest.0);
+    out.put_u64_le(state.chain);
+    out.put_u64_le(state.wall_time_micros);
+    put_log_id(&mut out, state.membership.as_ref().map(|(log_id, _)| *log_id));
+    if let Some((_, bytes)) = &state.membership {
+        assert!(bytes.len() <= MAX_MEMBERSHIP_BYTES, "a membership of {} bytes", bytes.len());
+        out.put_u32_le(u32::try_from(bytes.len()).expect("bounded"));
+        out.put_slice(bytes);
+    }
+    out
 }
 
-/// Reads what [`encode_state`] wrote.
+/// The inverse of [`encode_state`].
 pub fn decode_state(bytes: &[u8]) -> Result<AppliedState, &'static str> {
-    let mut reader = Reader(bytes);
-    let state = reader.state()?;
-    if reader.0.is_empty() { Ok(state) } else { Err("bytes behind its end") }
+    read_all(bytes, read_state)
+}
+
+/// Runs `read` and checks that it consumes all of `bytes`.
+fn read_all<T>(bytes: &[u8], read: fn(&mut FieldReader<'_>) -> Result<T, RecordError>) -> Result<T, &'static str> {
+    let mut reader = FieldReader { bytes, at: 0 };
+    read(&mut reader).and_then(|value| reader.ensure_end().map(|()| value)).map_err(|error| error.what)
+}
+
+fn read_counter(reader: &mut FieldReader<'_>) -> Result<u64, RecordError> {
+    let number = reader.u64()?;
+    if number < NEVER_REACHED { Ok(number) } else { reader.fail("a term, an index or a txn id out of range") }
+}
+
+fn read_log_id(reader: &mut FieldReader<'_>) -> Result<Option<LogId>, RecordError> {
+    match reader.u8()? {
+        0 => Ok(None),
+        1 => Ok(Some(LogId::new(read_counter(reader)?, read_counter(reader)?))),
+        _ => reader.fail("a flag that is neither 0 nor 1"),
+    }
+}
+
+fn read_state(reader: &mut FieldReader<'_>) -> Result<AppliedState, RecordError> {
+    let (log_id, txn_id) = (read_log_id(reader)?, TxnId(read_counter(reader)?));
+    let (digest, chain, wall_time_micros) = (Digest(reader.u128()?), reader.u64()?, reader.u64()?);
+    let mut membership = None;
+    if let Some(log_id) = read_log_id(reader)? {
+        let length = reader.u32()? as usize;
+        membership = Some((log_id, Bytes::copy_from_slice(reader.take(length)?)));
+    }
+    Ok(AppliedState { log_id, txn_id, digest, chain, membership, wall_time_micros })
 }
 
 impl NodeMeta {
-    /// The payload of a slot.
+    /// Encodes the payload of a slot.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Writer(Vec::with_capacity(512));
-        out.put(FORMAT_VERSION.to_le_bytes());
-        out.put([0; 4]);
-        out.put(self.generation.0.to_le_bytes());
-        out.put(self.identity.cluster_id.0.to_le_bytes());
-        out.put(self.identity.raft_id.0.to_le_bytes());
-        out.string(&self.identity.name);
-        out.string(&self.identity.listen);
-        out.string(&self.identity.advertise);
-        out.state(&self.checkpoint);
-        out.state(&AppliedState { membership: None, ..self.target.clone() });
-        out.log_id(self.purged);
-        out.put(self.segment_bytes.to_le_bytes());
-        out.0
+        let mut out = Vec::with_capacity(512);
+        out.put_u32_le(FORMAT_VERSION);
+        out.put_u32_le(0);
+        out.put_u64_le(self.generation.0);
+        out.put_u128_le(self.identity.cluster_id.0);
+        out.put_u64_le(self.identity.raft_id.0);
+        for text in [&self.identity.name, &self.identity.listen, &self.identity.advertise] {
+            out.put_u16_le(u16::try_from(text.len()).expect("names and addresses are short"));
+            out.put_slice(text.as_bytes());
+        }
+        out.extend(encode_state(&self.checkpoint));
+        out.extend(encode_state(&AppliedState { membership: None, ..self.target.clone() }));
+        put_log_id(&mut out, self.purged);
+        out.put_u64_le(self.segment_bytes);
+        out
     }
 
-    /// Reads the payload of a slot.
+    /// Decodes the payload of a slot.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
-        let mut reader = Reader(bytes);
-        if u32::from_le_bytes(reader.array()?) != FORMAT_VERSION {
-            return Err("a format version that this program does not know; use the program that wrote it");
-        }
-        reader.take(4)?;
-        let meta = Self {
-            generation: Generation(reader.u64()?),
-            identity: NodeIdentity {
-                cluster_id: ClusterId(u128::from_le_bytes(reader.array()?)),
-                raft_id: RaftId(reader.u64()?),
-                name: reader.string()?,
-                listen: reader.string()?,
-                advertise: reader.string()?,
-            },
-            checkpoint: reader.state()?,
-            target: reader.state()?,
-            purged: reader.log_id()?,
-            segment_bytes: reader.u64()?,
-        };
-        if !reader.0.is_empty() {
-            return Err("bytes behind its end");
-        }
-        Ok(meta)
+        read_all(bytes, |reader| {
+            if reader.u32()? != FORMAT_VERSION {
+                return reader.fail("a format version that this program does not know; use the program that wrote it");
+            }
+            reader.take(4)?;
+            let generation = Generation(reader.u64()?);
+            let (cluster_id, raft_id) = (ClusterId(reader.u128()?), RaftId(reader.u64()?));
+            let mut text = || reader.string("text that is not UTF-8");
+            let identity = NodeIdentity { cluster_id, raft_id, name: text()?, listen: text()?, advertise: text()? };
+            let (checkpoint, target, purged) = (read_state(reader)?, read_state(reader)?, read_log_id(reader)?);
+            Ok(Self { generation, identity, checkpoint, target, purged, segment_bytes: reader.u64()? })
+        })
     }
 
     /// Whether a checkpoint was started and not finished.

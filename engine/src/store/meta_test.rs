@@ -61,7 +61,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn reads_what_it_wrote_and_refuses_the_rest() {
+fn round_trips_and_rejects_malformed_input() {
     let meta = example();
     let bytes = meta.encode();
     assert_eq!(NodeMeta::decode(&bytes), Ok(meta.clone()));
@@ -75,11 +75,11 @@ fn reads_what_it_wrote_and_refuses_the_rest() {
 }
 
 #[test]
-fn numbers_out_of_reach_are_refused() {
+fn numbers_out_of_range_are_rejected() {
     let refused = |change: fn(&mut NodeMeta)| {
         let mut meta = example();
         change(&mut meta);
-        assert_eq!(NodeMeta::decode(&meta.encode()), Err("a term, an index or a txn id out of reach"));
+        assert_eq!(NodeMeta::decode(&meta.encode()), Err("a term, an index or a txn id out of range"));
     };
     refused(|meta| meta.checkpoint.log_id = Some(LogId::new(1, u64::MAX)));
     refused(|meta| meta.target.log_id = Some(LogId::new(u64::MAX, 1)));

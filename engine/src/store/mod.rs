@@ -1,4 +1,4 @@
-//! A store: the data file, the page versions, the journal and the applied and staged state of one generation.
+//! [`Store`]: the data file, page versions, journal, and applied and staged state of one generation.
 //!
 //! ```text
 //!   batch --seal--> staged ==append, quorum==> apply --publish--> applied --checkpoint--> data file
@@ -6,40 +6,42 @@
 //!                     +-- drop_staged            +-- decode (a frame that is not the head of the staged batches)
 //! ```
 //!
-//! The order of pointers, asserted where they move: `checkpointed <= target <= min(applied, durable here)`.
+//! Invariant, asserted wherever these positions move: `checkpointed <= target <= min(applied, durable here)`.
 //!
-//! A store is shared by the engine's handles and by every reader and batch, which may outlive them. So the lock of the
-//! node's directory belongs to the store too: another process, or this one, opens the directory only when nobody can
-//! reach this store any more. Were it opened earlier, its checkpoints would write pages under the slices that a reader
-//! holds, and its journal would be attested by two. The journal is closed with the engine's last handle: behind that
-//! nobody can append, and what a reader needs of the store is pages.
-//!
-//! Locks, in the order in which they are taken: the batch lock (one open batch; also held to drop staged versions and to
-//! decode, so that an open batch never sees pages change under it), then `head`, then the readers' registry, then a
-//! shard of the version table.
-//!
-//! The applied state, in a few numbers.
-//!
-//! The bound on memory for page versions, and who gives way when it is reached.
-//!
-//! | versions take | what happens |
+//! | file | job |
 //! | --- | --- |
-//! | half of the bound | a checkpoint starts, which will drop what it has written |
-//! | all of it | no batch begins until a checkpoint has caught up, unless a reader is in the way |
-//! | one and a half times | readers that are in the way are expired |
+//! | `record` | the bytes that describe one batch |
+//! | `apply` | staged batches, and applying committed frames |
+//! | `versions` | which content of a page each reader sees |
+//! | `data_file`, `page_tables`, `damage` | verified reads and writes of pages |
+//! | `new_file` | fills and verifies a data file during a restore or seeding |
+//! | `meta`, `slots` | `node.meta`, and the two-slot file that holds it |
+//! | `marks` | finds the frame that follows a txn id |
+//! | `lanes` | a lock sharded by thread |
 //!
-//! A reader is *in the way* when the finished checkpoint is its snapshot and the applied state is newer: then no
-//! checkpoint can go on until it is dropped. Any other reader holds up nothing: the next checkpoint goes to its snapshot
-//! and drops everything up to there, what only this reader sees included. So where checkpoints are the bottleneck,
-//! writers wait and readers live; where a reader is, writers do not wait for it, and it is expired. An expired reader
-//! that is still held, since it may hold slices of the map, makes writers wait, and in the end refuses them.
+//! Readers and batches may outlive the engine's handles, so the store owns the directory lock. Otherwise a second
+//! engine could overwrite pages that a reader has mapped, and two writers could attest one journal. The journal closes
+//! earlier, with the engine's last handle, because readers need only pages.
 //!
-//! Staged versions count like applied ones. Waiting for memory cannot hold up what frees it: whoever waits holds no lock
-//! and has no batch open, staged batches are applied or dropped by others, and what is applied a checkpoint writes. If
-//! nothing commits any more, the wait ends in an error. A batch is let in whole: a single one may take more than the
-//! bound, once nothing else is held.
+//! Lock order: the batch lock, `head`, the reader registry, a shard of the version table. The batch lock allows one
+//! open batch. It is also held to decode a record or drop staged versions, so pages never change under an open batch.
 //!
-//! The store in use: asked for by every operation, changed when a seed takes its place.
+//! # The memory limit for page versions
+//!
+//! | share of the limit in use | effect |
+//! | --- | --- |
+//! | 50 % | a checkpoint starts, and drops the versions that it writes |
+//! | 100 % | new batches wait for a checkpoint, unless a reader blocks it |
+//! | 150 % | blocking readers expire |
+//!
+//! A reader *blocks* checkpoints if its snapshot is the finished checkpoint and the applied state is newer. Any other
+//! reader lets the next checkpoint advance to its snapshot. So slow checkpoints stall writers and spare readers, while
+//! a slow reader expires instead of stalling writers. An expired reader may still hold slices of the map. Until it is
+//! dropped, writers wait and eventually fail.
+//!
+//! Staged versions count too. Waiting cannot deadlock: the waiter holds no lock and no open batch, and other threads
+//! apply, drop and checkpoint. If commits stop, the wait times out. The limit is checked only when a batch begins, so a
+//! single batch may exceed it.
 
 mod apply;
 pub mod damage;
@@ -81,22 +83,21 @@ use crate::journal::{Journal, LogEnd};
 use crate::store::lanes::{AllLanes, Lanes};
 use crate::store::record::RecordHeader;
 use crate::store::versions::{Image, ReaderInfo, Readers, VersionTable};
-use crate::tree::alloc::Allocator;
+use crate::tree::alloc::{Allocator, Compaction};
 use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
+use crate::tree::page::Page;
 use crate::tree::page::superblock::Superblock;
-use crate::txn::Compaction;
 
 pub(crate) use apply::image_at;
 pub use apply::{Applied, ApplyError, BatchId, Head, Published, StagedBatch, StagedState};
 pub(crate) use data_file::{DataFile, offset_of};
 pub(crate) use marks::{Mark, Marks};
 pub(crate) use new_file::{AtOnce, NewPages, NoProof, carried, digest_of_file};
-pub(crate) use page_tables::PageSums;
 
-/// What a store counts; plain numbers since it was opened.
+/// Counters since the store was opened.
 #[derive(Default, Debug)]
 pub struct Counters {
-    /// Changes to trees made by executing operations: 0 on a node that only follows.
+    /// Executed changes to trees. Stays 0 on followers.
     pub tree_mutations: AtomicU64,
     /// Records that did not build on the applied state.
     pub void_records: AtomicU64,
@@ -114,25 +115,25 @@ impl Counters {
     }
 }
 
-/// Bounds that a store keeps.
+/// The limits of a store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreLimits {
-    /// The bound on the bytes of versions: see `store/memory.rs`.
+    /// The memory limit for page versions: see the [module documentation](self).
     pub version_bytes: usize,
     /// How a page splits.
     pub split_policy: SplitPolicy,
 }
 
-/// Where a generation stands.
+/// The location of a generation.
 pub(crate) struct Home {
     pub(crate) generation: Generation,
-    /// Its own, within the node's.
+    /// The generation's subdirectory.
     pub(crate) directory: PathBuf,
-    /// Of the node's directory.
+    /// The lock on the node's directory.
     pub(crate) lock: Arc<dyn Send + Sync>,
 }
 
-/// One generation, open.
+/// An open generation.
 pub struct Store {
     pub(crate) generation: Generation,
     pub(crate) directory: PathBuf,
@@ -146,16 +147,15 @@ pub struct Store {
     pub(crate) limits: StoreLimits,
     /// The txn id of the finished checkpoint.
     checkpointed: AtomicU64,
-    /// Signalled when versions were dropped or staged batches left: whoever waits for memory looks again.
+    /// Signalled when versions or staged batches are dropped.
     pub(crate) memory_freed: Condvar,
     pub(crate) memory_lock: Mutex<()>,
-    /// Where the moving of pages from the end of the file goes on. Taken with the batch lock held.
+    /// Where compaction resumes. Locked under the batch lock.
     pub(crate) compaction: Mutex<Compaction>,
-    /// States that the journal passed through.
     pub(crate) marks: Marks,
-    /// What removes the directory when the last user of this store goes, once another generation has taken its place.
+    /// Set once another generation has replaced this one. Dropping the store then deletes its directory.
     pub(crate) retired: std::sync::OnceLock<Arc<dyn Disk>>,
-    /// Last: a reader or a batch that outlives its engine still uses the files, and nobody else may meanwhile.
+    /// The last field, so that the directory stays locked until all files are closed.
     _lock: Arc<dyn Send + Sync>,
 }
 
@@ -165,7 +165,7 @@ impl Drop for Store {
         if let Some(disk) = self.retired.get()
             && let Err(error) = disk.remove_dir_all(&self.directory)
         {
-            tracing::warn!(%error, "a generation that is out of use goes at the next start");
+            tracing::warn!(%error, "cannot remove a retired generation; the next start removes it");
         }
     }
 }
@@ -204,27 +204,24 @@ impl Store {
         }
     }
 
-    /// Another generation has taken this one's place: its files go with its last user.
+    /// Schedules the generation's files for deletion when the store is dropped.
     pub(crate) fn retire(&self, disk: &Arc<dyn Disk>) {
-        // A second call says the same.
+        // A second call would pass the same disk.
         let _ = self.retired.set(disk.clone());
     }
 
-    /// The page as a snapshot shows it. The snapshot must be registered, or the batch lock held.
+    /// The page as of `snapshot`. The caller must have registered the snapshot, or hold the batch lock.
     pub(crate) fn page_at(&self, number: PageNumber, snapshot: TxnId) -> Result<PageRef<'_>, ReadError> {
         match self.versions.newest_at(number, snapshot) {
             Some(Image::Page(page)) => Ok(PageRef::Version(page)),
-            Some(Image::Free) => Ok(PageRef::Version(Arc::from(crate::tree::page::Page::zeroed()))),
+            Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
             None => Ok(self.data.read(number)?),
         }
     }
 
-    /// The checksum that the page carries in a snapshot, 0 for a free one; who asks makes sure of the snapshot as for
-    /// [`Self::page_at`]. The page is read only where this process neither wrote nor read it before: to free a page, nobody needs
-    /// to look at it.
+    /// The checksum of [`Self::page_at`], or 0 for a free page. Avoids reading the page if its checksum is known.
     ///
-    /// Where there is no version, the file holds the page as the snapshot shows it, and the table of sums says what the file holds:
-    /// a checkpoint enters what it wrote before it drops the versions.
+    /// Without a version, the checksum table is current, because a checkpoint updates it before dropping versions.
     pub(crate) fn checksum_at(&self, number: PageNumber, snapshot: TxnId) -> Result<u64, ReadError> {
         if let Some(image) = self.versions.newest_at(number, snapshot) {
             return Ok(image.checksum());
@@ -235,19 +232,18 @@ impl Store {
         }
     }
 
-    /// The page as the map has it, if every snapshot that may be read sees it there.
-    pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&crate::tree::page::Page> {
-        if self.versions.has_any(number) { None } else { self.data.page_at_hand(number) }
+    /// The mapped page, if it is verified and has no versions. Never reads from disk.
+    pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {
+        if self.versions.has_any(number) { None } else { self.data.cached_page(number) }
     }
 
-    /// The allocator of a state.
-    pub(crate) fn load_allocator(&self, view: &View) -> Result<Allocator, ReadError> {
+    fn load_allocator(&self, view: &View) -> Result<Allocator, ReadError> {
         let source = SnapshotPages { store: self, snapshot: view.applied.txn_id };
         Allocator::load(&source, view.superblock.page_count)
     }
 }
 
-/// The pages of a snapshot, for whoever makes sure that it stays.
+/// The pages of a snapshot that the caller keeps alive.
 pub(crate) struct SnapshotPages<'a> {
     pub(crate) store: &'a Store,
     pub(crate) snapshot: TxnId,
@@ -271,7 +267,7 @@ pub struct AppliedState {
     pub digest: Digest,
     /// The chain value after the last applied frame.
     pub chain: u64,
-    /// The membership as of it, opaque, and the entry that set it.
+    /// The current membership (opaque to the engine), and the entry that set it.
     pub membership: Option<(LogId, Bytes)>,
     /// The wall time of the last record, in microseconds since 1970.
     pub wall_time_micros: u64,
@@ -284,24 +280,23 @@ impl AppliedState {
         LogEnd { previous: self.log_id, chain: self.chain }
     }
 
-    /// Whether a record changes this state, which is of `timeline`; else it is void. The one place where that is decided,
-    /// when applying, recovering, seeding and checking, on every node alike.
+    /// Whether a record applies to this state on `timeline`; otherwise it is void. Applying, recovery, seeding and
+    /// checking all use this test, so all nodes agree.
     pub(crate) fn is_changed_by(&self, record: &RecordHeader, timeline: Timeline) -> bool {
         record.builds_on(self) && record.timeline == timeline
     }
 }
 
-/// What a snapshot shows: the state and its superblock.
+/// The state that a snapshot sees.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// The state.
+    /// The applied state.
     pub applied: AppliedState,
-    /// Page 0 of it.
+    /// Its page 0.
     pub superblock: Superblock,
 }
 
 impl Store {
-    /// Versions beyond this many bytes expire readers that are in the way.
     fn expiry_bytes(&self) -> usize {
         self.limits.version_bytes.saturating_add(self.limits.version_bytes / 2)
     }
@@ -313,12 +308,12 @@ impl Store {
             || (bytes <= self.expiry_bytes() && self.in_the_way().is_some_and(|reader| !reader.expired))
     }
 
-    /// The reader that holds checkpoints back.
+    /// The reader that blocks checkpoints, if any.
     pub(crate) fn in_the_way(&self) -> Option<ReaderInfo> {
         self.readers.in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
     }
 
-    /// Expires the readers that are in the way, if versions take too much.
+    /// Expires blocking readers if versions use too much memory.
     pub(crate) fn relieve(&self) {
         if self.versions.bytes() <= self.expiry_bytes() {
             return;
@@ -331,24 +326,23 @@ impl Store {
         }
     }
 
-    /// A checkpoint of this state is finished, and the versions that it wrote are dropped.
+    /// Records that the checkpoint of `txn_id` has finished and dropped its versions.
     pub(crate) fn note_checkpoint(&self, txn_id: TxnId) {
         self.checkpointed.store(txn_id.0, Ordering::Release);
         self.relieve();
     }
 
-    /// Tells those who wait for memory to look again.
+    /// Wakes the threads that wait for memory.
     pub(crate) fn notify_memory(&self) {
         let _guard = self.memory_lock.lock();
         self.memory_freed.notify_all();
     }
 }
 
-/// A store as readers hold it. Each lane has a box of its own around the store: two threads that open readers count
-/// references in different cache lines.
+/// A reader's reference to the store. Each lane has its own outer `Arc`, so threads do not contend for one counter.
 pub(crate) type ReadersStore = Arc<Arc<Store>>;
 
-/// The store in use.
+/// The store in use. Every operation fetches it, and seeding replaces it.
 pub(crate) struct CurrentStore(Lanes<ReadersStore>);
 
 impl CurrentStore {
@@ -361,28 +355,25 @@ impl CurrentStore {
         Arc::clone(&**self.0.mine().lock())
     }
 
-    /// Does something with the store that no other store replaces before it is done. Must be quick, and must not ask for
-    /// the store.
+    /// Runs `work` while the store cannot be replaced. `work` must be quick and must not call back into `self`.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&Store) -> T) -> T {
         work(&self.0.mine().lock())
     }
 
-    /// The store, for a reader.
     pub(crate) fn for_reader(&self) -> ReadersStore {
         self.0.mine().lock().clone()
     }
 
-    /// Keeps everybody from asking for the store until the guard is dropped.
+    /// Blocks all other access until the guard is dropped.
     pub(crate) fn exclusive(&self) -> Exclusive<'_> {
         Exclusive(self.0.lock_all())
     }
 }
 
-/// Nobody else asks for the store.
+/// Exclusive access to a [`CurrentStore`].
 pub(crate) struct Exclusive<'a>(AllLanes<'a, ReadersStore>);
 
 impl Exclusive<'_> {
-    /// Puts another store in place.
     pub(crate) fn replace(&mut self, store: Store) {
         let store = Arc::new(store);
         for lane in self.0.iter_mut() {

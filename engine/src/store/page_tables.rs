@@ -1,25 +1,4 @@
-//! Which checksum each page of the data file must carry, as far as this process knows.
-//!
-//! A page's own checksum tells damage of its content. It does not tell an old content that a disk brought back, or never
-//! replaced: that one carries its own checksum too. This table does: it says which content the file must hold.
-//!
-//! An entry is about the file, as of the last checkpoint that wrote the page, and comes from
-//! - the checkpoint: set when its pages are synced, and before it drops the versions that it wrote. Until then there is a
-//!   version, nobody reads the page from the file, and nobody compares;
-//! - the first reading of a page that nobody has read yet in this process: what was found is taken for right, since
-//!   nothing says otherwise. The scrub proves all of them together: at the end of a pass the sum of the table must be the
-//!   digest of the finished checkpoint ([`crate::engine::scrub`]).
-//!
-//! It takes 8 bytes for each page, a thousandth of the file, in leaves of 8 KiB that come into being when they are first
-//! used.
-//!
-//! One bit per page, readable without a lock.
-//!
-//! When a mapped page is verified again.
-//!
-//! The kernel may evict a verified page and read it back rotten, and tells no one. A leader that changed such a page would seal
-//! the damage under a new checksum, and all followers would stop at its frame, because their sound pages give another one. So a
-//! verification holds only for [`PERIOD_MILLIS`]: a page in use stays in memory that long, and hot pages cost little.
+//! Lock-free tables indexed by page number: expected checktable, sets of pages, and recent verifications.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,24 +6,32 @@ use std::time::Instant;
 
 use calamus_disk::ids::{Digest, PageNumber};
 
-/// Entries of a leaf, and leaves of a branch.
+/// Entries per leaf, and leaves per branch.
 const WIDTH: usize = 1 << 10;
 const BRANCHES: usize = 1 << 12;
-const _: () = assert!(BRANCHES * WIDTH * WIDTH == 1 << u32::BITS, "every page number has its place");
+const _: () = assert!(BRANCHES * WIDTH * WIDTH == 1 << u32::BITS, "every page number has an entry");
 
-/// As it stands in the table: a page that is free has checksum 0, and one of checksum 1 counts as not known.
+/// Special entries. Checksum 0 (a free page) is stored as `FREE`, so a real checksum of 1 is stored as `UNKNOWN`.
 const UNKNOWN: u64 = 0;
 const FREE: u64 = 1;
 
 type Leaf = [AtomicU64; WIDTH];
 type Branch = [OnceLock<Box<Leaf>>; WIDTH];
 
-/// The table.
-pub(crate) struct PageSums {
+/// The checksum that each page of the data file must have, as far as this process knows.
+///
+/// A page's own checksum cannot reveal a lost write, because stale content is self-consistent. This table can. Its
+/// entries have two sources:
+/// - A checkpoint sets them after its sync and before it drops its versions. Until then, readers use the versions.
+/// - The first read of an unknown page adopts the checksum that it finds. The scrub later confirms all entries by
+///   comparing their digest with that of the finished checkpoint ([`crate::engine::scrub`]).
+///
+/// The table takes 8 bytes per page, a thousandth of the file, in lazily allocated leaves of 8 KiB.
+pub(crate) struct PageChecksums {
     branches: Box<[OnceLock<Box<Branch>>]>,
 }
 
-impl Default for PageSums {
+impl Default for PageChecksums {
     fn default() -> Self {
         Self { branches: (0..BRANCHES).map(|_| OnceLock::new()).collect() }
     }
@@ -66,7 +53,7 @@ fn decode(entry: u64) -> Option<u64> {
     }
 }
 
-impl PageSums {
+impl PageChecksums {
     fn place(number: PageNumber) -> (usize, usize, usize) {
         let number = number.0 as usize;
         (number / (WIDTH * WIDTH), number / WIDTH % WIDTH, number % WIDTH)
@@ -78,27 +65,26 @@ impl PageSums {
         &branch[leaf].get_or_init(|| Box::new([const { AtomicU64::new(UNKNOWN) }; WIDTH]))[place]
     }
 
-    /// The checksum that a page must carry, 0 for a free one; `None` where that is not known.
+    /// The expected checksum, if known. It is 0 for a free page.
     pub(crate) fn get(&self, number: PageNumber) -> Option<u64> {
         let (branch, leaf, place) = Self::place(number);
         decode(self.branches[branch].get()?[leaf].get()?[place].load(Ordering::Acquire))
     }
 
-    /// The file holds this now.
     pub(crate) fn set(&self, number: PageNumber, checksum: u64) {
         self.entry(number).store(encode(checksum), Ordering::Release);
     }
 
-    /// What the page must carry: what is known, else what was found.
+    /// The expected checksum. If it was unknown, `found` becomes the expected checksum.
     pub(crate) fn get_or_adopt(&self, number: PageNumber, found: u64) -> u64 {
         let entry = self.entry(number);
         match entry.compare_exchange(UNKNOWN, encode(found), Ordering::AcqRel, Ordering::Acquire) {
             Ok(_) => found,
-            Err(known) => decode(known).expect("what is not unknown is known"),
+            Err(known) => decode(known).expect("the exchange fails only for a known entry"),
         }
     }
 
-    /// The digest of the first pages, and the first of those that are not known, at most `most` of them.
+    /// The digest of the first `page_count` pages, and up to `most` of the pages whose checksum is unknown.
     pub(crate) fn digest(&self, page_count: u32, most: usize) -> (Digest, Vec<PageNumber>) {
         let (mut digest, mut unknown) = (Digest::default(), Vec::new());
         for number in (0..page_count).map(PageNumber) {
@@ -118,7 +104,7 @@ const _: () = assert!(BITS_PER_CHUNK * CHUNKS == 1 << u32::BITS, "every page num
 
 type Chunk = [AtomicU64; BITS_PER_CHUNK / 64];
 
-/// A set of page numbers. Chunks of 64 Ki pages (512 MiB of data) come into being when first set.
+/// A lock-free set of page numbers. Chunks of 64 Ki pages (512 MiB of data) are allocated on first use.
 pub struct PageBits {
     chunks: Box<[OnceLock<Box<Chunk>>]>,
 }
@@ -142,14 +128,14 @@ impl PageBits {
         self.chunks[chunk].get().is_some_and(|words| words[word].load(Ordering::Acquire) & mask != 0)
     }
 
-    /// Puts the page into the set.
+    /// Adds the page to the set.
     pub fn insert(&self, number: PageNumber) {
         let (chunk, word, mask) = Self::place(number);
         let words = self.chunks[chunk].get_or_init(|| Box::new([const { AtomicU64::new(0) }; BITS_PER_CHUNK / 64]));
         words[word].fetch_or(mask, Ordering::Release);
     }
 
-    /// Takes the page out of the set.
+    /// Removes the page from the set.
     pub fn remove(&self, number: PageNumber) {
         let (chunk, word, mask) = Self::place(number);
         if let Some(words) = self.chunks[chunk].get() {
@@ -162,7 +148,11 @@ const PERIOD_MILLIS: u128 = 8;
 /// Pages that share a slot are only verified more often.
 const SLOTS: usize = 1024;
 
-/// The pages that were verified in the current period.
+/// The mapped pages that were verified in the current period.
+///
+/// The kernel may evict a verified page and silently read it back corrupted. A leader that changed that page would seal
+/// the damage under a new checksum, and every follower would stop at its frame. So a verification is valid only for
+/// [`PERIOD_MILLIS`]. A page in use stays cached that long, and rechecking hot pages costs little.
 pub(super) struct Recheck {
     began: Instant,
     /// The period, counted from 1, in the upper half of each, and the page number in the lower.
@@ -174,7 +164,7 @@ impl Recheck {
         Self { began: Instant::now(), slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    /// Whether the page was found sound in this period, or `verify` finds it so now.
+    /// Whether the page has passed in this period, or passes `verify` now.
     pub(super) fn passes(&self, number: PageNumber, verify: impl FnOnce() -> bool) -> bool {
         let period = (self.began.elapsed().as_millis() / PERIOD_MILLIS + 1) as u64;
         let (slot, stamp) = (&self.slots[number.0 as usize % SLOTS], period << 32 | u64::from(number.0));
@@ -193,31 +183,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_known_stays_known_and_what_is_found_first_is_taken() {
-        let sums = PageSums::default();
+    fn the_first_checksum_is_adopted_and_only_set_replaces_it() {
+        let table = PageChecksums::default();
         let (page, free) = (PageNumber(70_000), PageNumber(3));
-        assert_eq!(sums.get(page), None);
-        assert_eq!(sums.get_or_adopt(page, 77), 77);
-        assert_eq!(sums.get_or_adopt(page, 78), 77);
-        sums.set(page, 79);
-        assert_eq!((sums.get(page), sums.get_or_adopt(page, 77)), (Some(79), 79));
-        assert_eq!(sums.get_or_adopt(free, 0), 0);
-        assert_eq!((sums.get(free), sums.get_or_adopt(free, 9)), (Some(0), 0));
-        sums.set(free, 1);
-        assert_eq!(sums.get(free), None, "one checksum of 2^64 is not told from none");
+        assert_eq!(table.get(page), None);
+        assert_eq!(table.get_or_adopt(page, 77), 77);
+        assert_eq!(table.get_or_adopt(page, 78), 77);
+        table.set(page, 79);
+        assert_eq!((table.get(page), table.get_or_adopt(page, 77)), (Some(79), 79));
+        assert_eq!(table.get_or_adopt(free, 0), 0);
+        assert_eq!((table.get(free), table.get_or_adopt(free, 9)), (Some(0), 0));
+        table.set(free, 1);
+        assert_eq!(table.get(free), None, "checksum 1 is stored as unknown");
     }
 
     #[test]
-    fn the_digest_is_the_pages() {
-        let sums = PageSums::default();
+    fn the_digest_covers_known_pages_and_lists_the_others() {
+        let table = PageChecksums::default();
         for (number, checksum) in [(0, 5), (1, 0), (3, 7)] {
-            sums.set(PageNumber(number), checksum);
+            table.set(PageNumber(number), checksum);
         }
-        assert_eq!(sums.digest(4, 10).1, [PageNumber(2)]);
-        sums.set(PageNumber(2), 6);
+        assert_eq!(table.digest(4, 10).1, [PageNumber(2)]);
+        table.set(PageNumber(2), 6);
         let expected = [(0, 5), (2, 6), (3, 7)].into_iter();
         let expected =
             expected.fold(Digest::default(), |sum, (page, checksum)| sum.replace(PageNumber(page), 0, checksum));
-        assert_eq!(sums.digest(4, 10), (expected, Vec::new()));
+        assert_eq!(table.digest(4, 10), (expected, Vec::new()));
     }
 }

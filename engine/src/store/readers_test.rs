@@ -1,4 +1,4 @@
-//! The registry under many threads: whatever they do when, a snapshot in use is never judged unneeded.
+//! The reader registry under concurrency: a snapshot in use is never dropped.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -9,17 +9,17 @@ use crate::store::versions::{Readers, Registration};
 
 const STATES: u64 = 400;
 
-/// What a store would do with what the registry says, reduced to two facts.
-struct World {
+/// A minimal model of a store that acts on the registry's answers.
+struct ModelStore {
     readers: Readers<u64>,
     /// Whether versions that only this snapshot sees were dropped.
     dropped: Vec<AtomicBool>,
-    /// The snapshot that the data file has: nobody may need an older one.
+    /// The snapshot in the data file. No reader may need an older one.
     written: AtomicU64,
     ended: AtomicBool,
 }
 
-impl World {
+impl ModelStore {
     fn assert_whole(&self, snapshot: &Registration<u64>) {
         let shown = **snapshot.state();
         assert_eq!(shown, snapshot.txn_id().0);
@@ -28,7 +28,7 @@ impl World {
         assert!(written <= shown, "snapshot {shown} is open, and the file has {written}");
     }
 
-    /// Publishes every state, and drops what is not in use of those before.
+    /// Publishes every state, and drops earlier states that are not in use.
     fn publish_all(&self) {
         for state in 1..STATES {
             let in_use = self.readers.publish(TxnId(state), Arc::new(state));
@@ -45,7 +45,7 @@ impl World {
 
     fn checkpoint_all(&self) {
         while !self.ended.load(Ordering::SeqCst) {
-            let Some(target) = self.readers.open_for_checkpoint() else { panic!("nobody expires anybody") };
+            let Some(target) = self.readers.open_for_checkpoint() else { panic!("no reader expires in this test") };
             self.assert_whole(&target);
             self.written.fetch_max(target.txn_id().0, Ordering::SeqCst);
             std::thread::yield_now();
@@ -65,7 +65,7 @@ impl World {
             last = snapshot.txn_id().0;
             self.assert_whole(&snapshot);
             if round.is_multiple_of(7) {
-                // Nobody takes it where the queue is full: then it is dropped here.
+                // If the queue is full, the copy is dropped here.
                 let _ = hand_over.try_send(snapshot.clone());
             }
             if round.is_multiple_of(5) {
@@ -80,8 +80,8 @@ impl World {
 }
 
 #[test]
-fn no_snapshot_in_use_is_ever_judged_unneeded() {
-    let world = World {
+fn a_snapshot_in_use_is_never_dropped() {
+    let store = ModelStore {
         readers: Readers::new(TxnId(0), Arc::new(0)),
         dropped: (0..STATES).map(|_| AtomicBool::new(false)).collect(),
         written: AtomicU64::new(0),
@@ -91,21 +91,21 @@ fn no_snapshot_in_use_is_ever_judged_unneeded() {
         let (hand_over, taken) = mpsc::sync_channel(8);
         for _ in 0..3 {
             let hand_over = hand_over.clone();
-            let world = &world;
-            scope.spawn(move || world.read_all(&hand_over));
+            let store = &store;
+            scope.spawn(move || store.read_all(&hand_over));
         }
         drop(hand_over);
-        scope.spawn(|| world.checkpoint_all());
+        scope.spawn(|| store.checkpoint_all());
         scope.spawn(|| {
             for snapshot in taken {
-                world.assert_whole(&snapshot);
+                store.assert_whole(&snapshot);
             }
         });
-        world.publish_all();
+        store.publish_all();
     });
-    assert_eq!(world.readers.count(), 0);
-    assert!(world.readers.oldest().is_none());
-    assert_eq!(*world.readers.newest(), STATES - 1);
+    assert_eq!(store.readers.count(), 0);
+    assert!(store.readers.oldest().is_none());
+    assert_eq!(*store.readers.newest(), STATES - 1);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_copy_of_an_expired_reader_is_expired() {
     assert_eq!(readers.expire_in_the_way(TxnId(1)).len(), 2);
     assert!(copied_before.is_expired() && old.clone().is_expired());
     drop((old, copied_before));
-    assert!(!readers.open().is_expired(), "a seat that was expired is as new for the next");
+    assert!(!readers.open().is_expired(), "a reused slot is not expired");
     assert_eq!(readers.count(), 0);
 }
 

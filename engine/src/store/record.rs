@@ -1,4 +1,4 @@
-//! A record: what a batch did, as bytes. The payload of a frame of kind record.
+//! The record format: the changes of one batch, as the payload of a frame.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -23,17 +23,18 @@
 //!               full images, 8192 bytes each, in that order
 //!               diffs: page u32, count of ranges u16, zero u16; each range: offset u16, length u16, bytes
 //!               tree names: length u16, bytes
-//!               operations: see [`super::ops`]
+//!               operations: see below
 //! ```
 //!
-//! The digest of the state that it changes tells two states of one txn id apart: a batch that was staged on another
-//! batch than the one that was committed under its txn id is void, however the numbers look.
+//! The base digest distinguishes two states with the same txn id. A batch that was staged on top of an uncommitted
+//! batch is therefore void, even if the txn ids match.
 //!
-//! A page has a full image if it was allocated in this batch, whatever it was before; else a diff. No page is named
-//! twice. Ranges ascend and do not overlap: applying a diff twice, or on a mixture of the page's content before and
-//! after, ends in the same bytes.
+//! A page has a full image if this batch allocated it, and otherwise a diff. No page appears twice. The ranges of a
+//! diff ascend and do not overlap, so replaying a diff twice, or onto a torn page, gives the same bytes.
 //!
-//! The operations in a record: what each transaction did, for change feeds. No replica executes them.
+//! # Operations
+//!
+//! The operations describe each transaction for change feeds. No replica executes them.
 //!
 //! ```text
 //! txn u32 (counted from the batch's first), kind u8, where u8, tree u16 (index of a name, u16::MAX for none),
@@ -50,6 +51,7 @@
 
 use bytes::{Bytes, BytesMut};
 use calamus_disk::ids::{Digest, NEVER_REACHED, PageNumber, Timeline, TxnId};
+use calamus_disk::le::{u16_at, u32_at, u64_at, u128_at};
 
 use crate::store::AppliedState;
 use crate::tree::page::PAGE_BYTES;
@@ -75,7 +77,7 @@ pub struct RecordHeader {
     pub first_txn: TxnId,
     /// The last txn id of the batch.
     pub last_txn: TxnId,
-    /// The timeline on which it was made.
+    /// The timeline on which it was created.
     pub timeline: Timeline,
     /// Microseconds since 1970. Goes back only if a clock is set back by over 2 s.
     pub wall_time_micros: u64,
@@ -86,7 +88,7 @@ pub struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// Whether the record changes this state; else it is void.
+    /// Whether the record builds on `state`. If not, it is void.
     #[must_use]
     pub fn builds_on(&self, state: &AppliedState) -> bool {
         self.builds_on == state.txn_id && self.base_digest == state.digest
@@ -116,7 +118,7 @@ impl RecordWriter {
         Self { bytes }
     }
 
-    /// How long it is so far, which is the offset of what comes next.
+    /// The bytes written so far.
     pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -133,8 +135,8 @@ impl RecordWriter {
         self.put(&u32::try_from(number).expect("fits by construction").to_le_bytes());
     }
 
-    /// Fills in the fixed part. What is returned takes no more memory than it has bytes, within a quarter: frames are
-    /// kept by their bytes.
+    /// Fills in the header. The result wastes at most a quarter of its length in capacity, because the frame cache
+    /// counts only lengths.
     pub(crate) fn finish(mut self, header: &RecordHeader, counts: Counts) -> Bytes {
         let fixed = &mut self.bytes[..RECORD_HEADER_BYTES];
         fixed[0..4].copy_from_slice(&MAGIC);
@@ -146,9 +148,8 @@ impl RecordWriter {
         fixed[40..48].copy_from_slice(&header.wall_time_micros.to_le_bytes());
         fixed[48..64].copy_from_slice(&header.digest.0.to_le_bytes());
         fixed[64..80].copy_from_slice(&header.base_digest.0.to_le_bytes());
-        for (place, count) in
-            [counts.freed, counts.full, counts.diffs, counts.names, counts.operations].into_iter().enumerate()
-        {
+        let Counts { freed, full, diffs, names, operations } = counts;
+        for (place, count) in [freed, full, diffs, names, operations].into_iter().enumerate() {
             fixed[80 + place * 4..84 + place * 4].copy_from_slice(&count.to_le_bytes());
         }
         if self.bytes.capacity() > self.bytes.len() / 4 * 5 + 256 {
@@ -169,19 +170,19 @@ pub struct RecordError {
     pub what: &'static str,
 }
 
-/// A record, checked, and still in the frame's bytes.
+/// A validated record. Page contents stay in the frame and are referenced by offset.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Record {
     /// The fixed part.
     pub header: RecordHeader,
-    /// Runs of pages that are free after it and were not before: first page and count.
+    /// The runs of pages that it frees, as (first page, count).
     pub freed: Vec<(PageNumber, u32)>,
     /// Pages with full images, and where the image starts in the record.
     pub full: Vec<(PageNumber, usize)>,
     /// Pages with diffs.
     pub diffs: Vec<PageDiff>,
-    /// Names of the trees that operations speak of.
+    /// The names of the trees that the operations refer to.
     pub trees: Vec<String>,
     /// What the transactions did, in order.
     pub operations: Vec<OperationView>,
@@ -193,82 +194,86 @@ pub struct Record {
 pub struct PageDiff {
     /// The page.
     pub page: PageNumber,
-    /// Ranges: offset in the page, and the place of the bytes in the record.
+    /// Each changed range, as (offset in the page, byte range in the record).
     pub ranges: Vec<(usize, std::ops::Range<usize>)>,
 }
 
-/// Reads front to back, and says where it stopped.
-pub(crate) struct RecordReader<'a> {
-    bytes: &'a [u8],
-    pub(crate) at: usize,
+/// A bounds-checked cursor over little-endian fields. Its errors carry the current offset.
+pub(super) struct FieldReader<'a> {
+    pub bytes: &'a [u8],
+    pub at: usize,
 }
 
-impl<'a> RecordReader<'a> {
-    pub(crate) fn fail<T>(&self, what: &'static str) -> Result<T, RecordError> {
+impl<'a> FieldReader<'a> {
+    pub fn fail<T>(&self, what: &'static str) -> Result<T, RecordError> {
         Err(RecordError { offset: self.at, what })
     }
 
-    pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], RecordError> {
-        match self.bytes.get(self.at..).and_then(|rest| rest.get(..count)) {
-            Some(part) => {
-                self.at += count;
-                Ok(part)
-            }
-            None => self.fail("it ends too early"),
-        }
+    pub fn ensure(&self, condition: bool, what: &'static str) -> Result<(), RecordError> {
+        if condition { Ok(()) } else { self.fail(what) }
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, RecordError> {
+    pub fn ensure_end(&self) -> Result<(), RecordError> {
+        self.ensure(self.at == self.bytes.len(), "bytes after its end")
+    }
+
+    pub fn take(&mut self, count: usize) -> Result<&'a [u8], RecordError> {
+        let Some(part) = self.bytes[self.at..].get(..count) else { return self.fail("it ends too early") };
+        self.at += count;
+        Ok(part)
+    }
+
+    pub fn u8(&mut self) -> Result<u8, RecordError> {
         Ok(self.take(1)?[0])
     }
 
-    pub(crate) fn u16(&mut self) -> Result<u16, RecordError> {
-        Ok(u16::from_le_bytes(self.take(2)?.try_into().expect("2 bytes")))
+    fn u16(&mut self) -> Result<u16, RecordError> {
+        Ok(u16_at(self.take(2)?, 0))
     }
 
-    pub(crate) fn u32(&mut self) -> Result<u32, RecordError> {
-        Ok(u32::from_le_bytes(self.take(4)?.try_into().expect("4 bytes")))
+    pub fn u32(&mut self) -> Result<u32, RecordError> {
+        Ok(u32_at(self.take(4)?, 0))
     }
 
-    pub(crate) fn u64(&mut self) -> Result<u64, RecordError> {
-        Ok(u64::from_le_bytes(self.take(8)?.try_into().expect("8 bytes")))
+    pub fn u64(&mut self) -> Result<u64, RecordError> {
+        Ok(u64_at(self.take(8)?, 0))
     }
 
-    fn u128(&mut self) -> Result<u128, RecordError> {
-        Ok(u128::from_le_bytes(self.take(16)?.try_into().expect("16 bytes")))
+    pub fn u128(&mut self) -> Result<u128, RecordError> {
+        Ok(u128_at(self.take(16)?, 0))
     }
 
-    /// A count of items of at least `item_bytes` each, refused if the record cannot hold so many.
+    /// A string with a `u16` length. Fails with `not_utf8` if it is not valid UTF-8.
+    pub fn string(&mut self, not_utf8: &'static str) -> Result<String, RecordError> {
+        let length = usize::from(self.u16()?);
+        String::from_utf8(self.take(length)?.to_vec()).or_else(|_| self.fail(not_utf8))
+    }
+
+    /// A count of items of at least `item_bytes` each. Fails if the record is too short to hold them.
     fn count(&mut self, item_bytes: usize) -> Result<usize, RecordError> {
         let count = self.u32()? as usize;
-        if count > self.bytes.len() / item_bytes {
-            return self.fail("a count larger than the record");
-        }
+        self.ensure(count <= self.bytes.len() / item_bytes, "a count larger than the record")?;
         Ok(count)
     }
 }
 
 impl Record {
-    /// How many pages a record changes or frees: what it costs to apply it. Reads no more than its counts and its list of freed
-    /// runs. For bytes that are no record the number means nothing.
+    /// The number of pages that a record changes or frees, as an estimate of the cost of applying it. Reads only the
+    /// counts and the freed runs. The result is meaningless for a malformed record.
     #[must_use]
     pub fn pages_touched(bytes: &[u8]) -> u64 {
-        let u32_at = |offset: usize| {
-            let word = bytes.get(offset..).and_then(|rest| rest.first_chunk::<4>());
-            word.map_or(0, |word| u64::from(u32::from_le_bytes(*word)))
-        };
-        // Counts of freed runs, of full images and of diffs.
-        let [runs, full, diffs] = [80, 84, 88].map(u32_at);
+        let count_at = |offset: usize| bytes.get(offset..offset + 4).map_or(0, |word| u64::from(u32_at(word, 0)));
+        let [runs, full, diffs] = [80, 84, 88].map(count_at);
         let list = (RECORD_HEADER_BYTES..bytes.len()).step_by(8).zip(0..runs);
-        list.map(|(run, _)| u32_at(run + 4)).sum::<u64>() + full + diffs
+        list.map(|(run, _)| count_at(run + 4)).sum::<u64>() + full + diffs
     }
 
-    /// Reads the fixed part of a record, and says nothing of the rest.
+    /// Parses only the header.
     pub(crate) fn decode_header(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
-        Self::read_header(&mut RecordReader { bytes, at: 0 })
+        Self::read_header(&mut FieldReader { bytes, at: 0 })
     }
 
-    fn read_header(reader: &mut RecordReader<'_>) -> Result<RecordHeader, RecordError> {
+    fn read_header(reader: &mut FieldReader<'_>) -> Result<RecordHeader, RecordError> {
         if reader.take(4)? != MAGIC {
             return reader.fail("no record magic");
         }
@@ -285,18 +290,15 @@ impl Record {
             digest: Digest(reader.u128()?),
             base_digest: Digest(reader.u128()?),
         };
-        if header.builds_on.0.checked_add(1) != Some(header.first_txn.0) || header.first_txn > header.last_txn {
-            return reader.fail("txn ids out of order");
-        }
-        if header.last_txn.0 >= NEVER_REACHED {
-            return reader.fail("a txn id out of reach");
-        }
+        let follows = header.builds_on.0.checked_add(1) == Some(header.first_txn.0);
+        reader.ensure(follows && header.first_txn <= header.last_txn, "txn ids out of order")?;
+        reader.ensure(header.last_txn.0 < NEVER_REACHED, "a txn id out of range")?;
         Ok(header)
     }
 
-    /// Reads a record.
+    /// Parses and validates a record.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let mut reader = RecordReader { bytes, at: 0 };
+        let mut reader = FieldReader { bytes, at: 0 };
         let header = Self::read_header(&mut reader)?;
         let (freed, full) = (reader.count(8)?, reader.count(4 + PAGE_BYTES)?);
         let diffs = reader.count(DIFF_HEADER_BYTES)?;
@@ -308,36 +310,26 @@ impl Record {
         for _ in 0..full {
             numbers.push(PageNumber(reader.u32()?));
         }
-        if !numbers.is_sorted_by(|a, b| a < b) {
-            return reader.fail("images out of page order");
-        }
+        reader.ensure(numbers.is_sorted_by(|a, b| a < b), "images out of page order")?;
         let start = reader.at;
         reader.take(full * PAGE_BYTES)?;
         let full = numbers.into_iter().enumerate().map(|(i, number)| (number, start + i * PAGE_BYTES)).collect();
         let diffs = Self::read_diffs(&mut reader, diffs)?;
         let mut trees = Vec::with_capacity(names);
         for _ in 0..names {
-            let length = reader.u16()? as usize;
-            match std::str::from_utf8(reader.take(length)?) {
-                Ok(name) => trees.push(name.to_owned()),
-                Err(_) => return reader.fail("a tree name that is not UTF-8"),
-            }
+            trees.push(reader.string("a tree name that is not UTF-8")?);
         }
         let mut views = Vec::with_capacity(operations);
         for _ in 0..operations {
             views.push(OperationView::read(&mut reader, trees.len())?);
         }
-        if reader.at != bytes.len() {
-            return reader.fail("bytes behind its end");
-        }
+        reader.ensure_end()?;
         let record = Self { header, freed, full, diffs, trees, operations: views };
-        if record.names_a_page_twice() {
-            return reader.fail("a page that is named twice");
-        }
+        reader.ensure(!record.names_a_page_twice(), "a page that is named twice")?;
         Ok(record)
     }
 
-    fn read_freed(reader: &mut RecordReader<'_>, count: usize) -> Result<Vec<(PageNumber, u32)>, RecordError> {
+    fn read_freed(reader: &mut FieldReader<'_>, count: usize) -> Result<Vec<(PageNumber, u32)>, RecordError> {
         let mut freed = Vec::with_capacity(count);
         let mut free_from = 0;
         for _ in 0..count {
@@ -345,9 +337,7 @@ impl Record {
             let Some(end) = first.checked_add(length).filter(|_| length > 0) else {
                 return reader.fail("a freed run out of range");
             };
-            if first < free_from {
-                return reader.fail("freed runs out of page order, or overlapping");
-            }
+            reader.ensure(first >= free_from, "freed runs out of page order, or overlapping")?;
             free_from = end;
             freed.push((PageNumber(first), length));
         }
@@ -357,62 +347,53 @@ impl Record {
     /// Whether a page has both an image and a diff, or one of them and is freed.
     fn names_a_page_twice(&self) -> bool {
         let freed = |number: PageNumber| {
-            let behind = self.freed.partition_point(|(first, _)| *first <= number);
-            behind.checked_sub(1).is_some_and(|run| number.0 - self.freed[run].0.0 < self.freed[run].1)
+            let after = self.freed.partition_point(|(first, _)| *first <= number);
+            after.checked_sub(1).is_some_and(|run| number.0 - self.freed[run].0.0 < self.freed[run].1)
         };
         let imaged = |number: PageNumber| self.full.binary_search_by_key(&number, |(full, _)| *full).is_ok();
         self.full.iter().any(|(number, _)| freed(*number))
             || self.diffs.iter().any(|diff| freed(diff.page) || imaged(diff.page))
     }
 
-    /// Whether the pages that are freed were there, in a state of `page_count` pages. Who applies a record asks before it
-    /// looks at them: a run costs the record 8 bytes, and may say four billion pages.
+    /// Checks that all freed pages exist in a file of `page_count` pages. Call it before visiting them: an 8-byte run
+    /// can claim four billion pages.
     pub(crate) fn check_freed(&self, page_count: u32) -> Result<(), RecordError> {
-        match self.freed.last() {
-            Some((first, count)) if u64::from(first.0) + u64::from(*count) > u64::from(page_count) => {
-                Err(RecordError {
-                    offset: RECORD_HEADER_BYTES,
-                    what: "a freed page behind the end of what it builds on",
-                })
-            }
-            _ => Ok(()),
+        if self.freed.last().is_some_and(|(first, count)| u64::from(first.0) + u64::from(*count) > page_count.into()) {
+            return Err(RecordError { offset: RECORD_HEADER_BYTES, what: "a freed page past the end of the file" });
         }
+        Ok(())
     }
 
-    /// Whether the record's pages make the state that its header speaks of, going by the superblock among them; else what
-    /// is wrong. Who applies a record asks, before anything of it can be seen.
+    /// Checks the record against the superblock that it produces. Call it before publishing the record.
     pub(crate) fn check_superblock(&self, superblock: &Superblock) -> Result<(), RecordError> {
         let fail = |what| Err(RecordError { offset: 0, what });
         let header = &self.header;
         if (superblock.txn_id, superblock.timeline, superblock.wall_time_micros)
             != (header.last_txn, header.timeline, header.wall_time_micros)
         {
-            return fail("its superblock is of another transaction than its header");
+            return fail("its superblock and its header name different transactions");
         }
         let last_full = self.full.last().map(|(number, _)| *number);
         let last = last_full.max(self.diffs.last().map(|diff| diff.page));
         if last.is_some_and(|last| last.0 >= superblock.page_count) {
-            return fail("a page behind the end that its superblock says");
+            return fail("a page past the page count of its superblock");
         }
         Ok(())
     }
 
-    fn read_diffs(reader: &mut RecordReader<'_>, count: usize) -> Result<Vec<PageDiff>, RecordError> {
+    fn read_diffs(reader: &mut FieldReader<'_>, count: usize) -> Result<Vec<PageDiff>, RecordError> {
         let mut diffs: Vec<PageDiff> = Vec::with_capacity(count);
         for _ in 0..count {
             let page = PageNumber(reader.u32()?);
-            if diffs.last().is_some_and(|last| last.page >= page) {
-                return reader.fail("diffs out of page order");
-            }
+            reader.ensure(diffs.last().is_none_or(|last| last.page < page), "diffs out of page order")?;
             let range_count = reader.u16()?;
             reader.u16()?;
             let mut ranges = Vec::with_capacity(usize::from(range_count));
             let mut free_from = 0;
             for _ in 0..range_count {
                 let (offset, length) = (usize::from(reader.u16()?), usize::from(reader.u16()?));
-                if offset < free_from || length == 0 || offset + length > PAGE_BYTES {
-                    return reader.fail("a range out of its page, or overlapping");
-                }
+                let valid = offset >= free_from && length > 0 && offset + length <= PAGE_BYTES;
+                reader.ensure(valid, "a range out of its page, or overlapping")?;
                 free_from = offset + length;
                 let start = reader.at;
                 reader.take(length)?;
@@ -424,53 +405,52 @@ impl Record {
     }
 }
 
-/// What an operation did. Exhaustive: a change feed that passed over a kind it does not know would lead to another state.
+/// The kind of an operation. Exhaustive: a feed consumer that skipped an unknown kind would diverge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum OperationKind {
     /// Wrote a key.
     Put = 1,
-    /// Deleted a key that was there, in a multi-value tree with all its values.
+    /// Deleted an existing key, with all its values in a multi-value tree.
     Delete = 2,
     /// Deleted the keys of a range.
     DeleteRange = 3,
-    /// Made a tree.
+    /// Created a tree.
     CreateTree = 4,
     /// Dropped a tree.
     DropTree = 5,
     /// Renamed a tree.
     RenameTree = 6,
-    /// Added a value under a key that was not there.
+    /// Added a new value to a key.
     AddValue = 7,
-    /// Removed a value that was there; with the last one goes its key.
+    /// Removed an existing value. Removing the last value removes the key.
     RemoveValue = 8,
-    /// Made a multi-value tree.
+    /// Created a multi-value tree.
     CreateMultiTree = 9,
-    /// Removed the values of a key between two bounds; with the last one goes the key.
+    /// Removed a range of a key's values. Removing the last value removes the key.
     RemoveValues = 10,
 }
 
 impl OperationKind {
-    /// Whether it only takes away.
     pub(crate) fn only_frees(self) -> bool {
         matches!(self, Self::Delete | Self::DeleteRange | Self::DropTree | Self::RemoveValue | Self::RemoveValues)
     }
 }
 
-/// Where an operation's value stands. Exhaustive, as [`OperationKind`].
+/// Where an operation's value is stored. Exhaustive, like [`OperationKind`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ValueAt {
-    /// It has none.
+    /// The operation has no value.
     None,
     /// In the operation itself.
     Inline(Vec<u8>),
-    /// Whole in the record, at this offset and of this length.
+    /// Contiguous in the record, as (offset, length).
     Span(u32, u32),
-    /// Spread over full images that follow each other from this offset; this many bytes in all.
+    /// Spread over consecutive full images, as (offset of the first image, length of the value).
     Run(u32, u32),
 }
 
-/// An operation as it stands in a record.
+/// An operation as stored in a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct OperationView {
@@ -480,13 +460,13 @@ pub struct OperationView {
     pub kind: OperationKind,
     /// The tree, as an index into the record's names.
     pub tree: u16,
-    /// The key; the start of a range.
+    /// The key, or the start of a range.
     pub key: Vec<u8>,
     /// The value.
     pub value: ValueAt,
 }
 
-/// As [`ValueAt`], for writing: nothing is copied.
+/// A borrowed [`ValueAt`], for writing.
 pub(crate) enum ValueRef<'v> {
     None,
     Inline(&'v [u8]),
@@ -494,7 +474,6 @@ pub(crate) enum ValueRef<'v> {
     Run(u32, u32),
 }
 
-/// Writes an operation.
 pub(crate) fn write_operation(
     out: &mut RecordWriter,
     txn: u32,
@@ -528,7 +507,7 @@ pub(crate) fn write_operation(
 }
 
 impl OperationView {
-    pub(crate) fn read(reader: &mut RecordReader<'_>, trees: usize) -> Result<Self, RecordError> {
+    fn read(reader: &mut FieldReader<'_>, trees: usize) -> Result<Self, RecordError> {
         let txn = reader.u32()?;
         let kind = match reader.u8()? {
             1 => OperationKind::Put,
@@ -545,9 +524,7 @@ impl OperationView {
         };
         let place = reader.u8()?;
         let tree = reader.u16()?;
-        if usize::from(tree) >= trees {
-            return reader.fail("an operation on a tree without a name");
-        }
+        reader.ensure(usize::from(tree) < trees, "an operation on a tree without a name")?;
         let length = usize::from(reader.u16()?);
         let key = reader.take(length)?.to_vec();
         let value = match place {
@@ -558,7 +535,7 @@ impl OperationView {
             }
             2 => ValueAt::Span(reader.u32()?, reader.u32()?),
             3 => ValueAt::Run(reader.u32()?, reader.u32()?),
-            _ => return reader.fail("an unknown place of a value"),
+            _ => return reader.fail("an unknown value location"),
         };
         Ok(Self { txn, kind, tree, key, value })
     }
@@ -568,7 +545,7 @@ impl OperationView {
 mod tests {
     use super::*;
 
-    /// Frames are kept by their bytes, so what a record takes must not be much more.
+    /// The frame cache counts lengths, so the capacity must not be much larger.
     #[test]
     fn a_record_takes_little_more_memory_than_its_bytes() {
         let header = RecordHeader {
@@ -586,7 +563,7 @@ mod tests {
             writer.put(&vec![7; written]);
             let bytes = writer.finish(&header, counts);
             let length = bytes.len();
-            let taken = bytes.try_into_mut().expect("nobody else has it").capacity();
+            let taken = bytes.try_into_mut().expect("not shared").capacity();
             assert!(taken <= length / 4 * 5 + 256, "{length} bytes take {taken}");
         }
     }

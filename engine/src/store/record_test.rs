@@ -1,4 +1,4 @@
-//! Records that no leader makes: each is refused, and nothing of it can be seen.
+//! Malformed records are rejected and change nothing.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,8 +16,7 @@ use crate::store::record::{RECORD_HEADER_BYTES, Record};
 const LAST_TXN_OFFSET: usize = 24;
 const FREED_COUNT_OFFSET: usize = 80;
 
-/// A leader and a follower that have a tree, and a record that the leader makes next: it has freed runs, a full image and
-/// diffs.
+/// A follower with one tree, and the leader's next record, which has freed runs, a full image and diffs.
 fn next_record() -> (Engine, Bytes) {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let (leader, follower) = (create(&disk, Path::new("/leader"), 1), create(&disk, Path::new("/follower"), 2));
@@ -75,7 +74,7 @@ fn no_page_is_named_twice() {
 }
 
 #[test]
-fn the_superblock_is_of_the_records_own_transaction() {
+fn the_superblock_must_match_the_header() {
     let (follower, bytes) = next_record();
     let before = follower.applied();
     let last = Record::decode(&bytes).expect("sound").header.last_txn;
@@ -85,20 +84,19 @@ fn the_superblock_is_of_the_records_own_transaction() {
     assert_eq!(follower.read().txn_id(), TxnId(1));
 }
 
-/// What is freed was there before: a run that claims more is refused before the first of its pages is looked at, or a
-/// node would look at four billion of them.
+/// An oversized freed run is rejected up front. Otherwise a node could visit four billion pages.
 #[test]
-fn no_page_behind_the_end_is_freed() {
+fn no_page_past_the_end_is_freed() {
     for count in [1, u32::MAX - (1 << 20)] {
         let (follower, bytes) = next_record();
         let before = follower.applied();
         let freed = Record::decode(&bytes).expect("sound").freed.len();
         let mut more = with_u32(&bytes, FREED_COUNT_OFFSET, freed as u32 + 1);
-        let behind = RECORD_HEADER_BYTES + 8 * freed;
-        more.splice(behind..behind, [1 << 20, count].into_iter().flat_map(u32::to_le_bytes));
+        let end = RECORD_HEADER_BYTES + 8 * freed;
+        more.splice(end..end, [1 << 20, count].into_iter().flat_map(u32::to_le_bytes));
         let error = apply(&follower, more).expect_err("refused");
         assert!(
-            matches!(&error, ApplyError::Record { source, .. } if source.what.contains("a freed page behind the end")),
+            matches!(&error, ApplyError::Record { source, .. } if source.what.contains("a freed page past the end")),
             "{error}"
         );
         assert_eq!(follower.applied(), before);

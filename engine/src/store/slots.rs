@@ -1,5 +1,4 @@
-//! A small file that is replaced as a whole, atomically: two slots, each of which holds the payload. `node.meta` and
-//! `vote` are such files.
+//! A small, atomically replaced file with two slots that both hold the payload. Used for `node.meta` and `vote`.
 //!
 //! ```text
 //! file:   slot 0, slot 1; each of the slot size (a multiple of 4096 bytes)
@@ -15,66 +14,55 @@
 //!             28   484  that part of the payload, then zeros
 //! ```
 //!
-//! A write goes to slot 0 and is synced, and then to slot 1 and is synced; only then it counts. So while nothing is
-//! written both slots hold the newest payload. Where the payload and the one before it take one part each, as votes do,
-//! both slots are written and then synced once: an election waits for that sync, on the candidate and on each voter.
+//! A write updates and syncs slot 0, then updates and syncs slot 1, and only then succeeds. If the old and new payloads
+//! each fit one part, both slots share one sync. That speeds up elections, which wait for a vote to be saved on every
+//! node.
 //!
 //! # Crash by crash
 //!
-//! - *While slot 0 is written.* It may be torn; slot 1 holds the payload before, which is the newest that counts.
-//! - *While slot 1 is written.* It may be torn; slot 0 holds the new payload, which is durable and does not count yet.
-//!   Taking it is right: it is the write that was under way.
-//! - *While both are written, of one part each.* A part is a sector, and neither can be torn. Each slot holds the payload
-//!   before or the new one, whole, in any of the four ways; the higher sequence is taken, which is right as above. Were a
-//!   disk to tear a sector after all, and both of them, then the file would not open: nothing is forgotten then either.
+//! - *While writing slot 0.* It may be torn. Slot 1 holds the last acknowledged payload.
+//! - *While writing slot 1.* It may be torn. Slot 0 holds the new payload, durably. Using it completes the interrupted
+//!   write.
+//! - *While writing both slots, one part each.* A sector cannot tear, so each slot holds the old or the new payload,
+//!   and the higher sequence wins. If a disk did tear both sectors, opening would fail rather than forget a payload.
 //!
-//! # No space
+//! # A full disk
 //!
-//! On file systems that copy on each write, a write may find no space, with a part of a slot written. Until that payload is
-//! whole in both slots, no other is written: the next write begins with it, from slot 0 on. *Crash by crash* that is the
-//! write above, which takes longer: slot 0 is torn only as long as slot 1 is whole, and a part that is written again over
-//! itself does not change. A sync that fails is another matter, whatever it says: nothing is written after it.
+//! On a copy-on-write file system, a write may run out of space halfway. The next write then completes that payload
+//! first, starting again at slot 0. The crash argument still holds: slot 0 is torn only while slot 1 is whole, and
+//! rewriting a part does not change it. After a failed sync, whatever its cause, all writes are rejected.
 //!
 //! # Torn or damaged
 //!
-//! A sector is written whole or not at all. So a write that a crash tore leaves parts that are sound, each by itself, and
-//! not of one write; a part that is not sound is damage, and so is a slot that the disk cannot read. What a slot tells:
+//! Sector writes are atomic. So a *torn* slot has valid parts from different writes, while an invalid or unreadable
+//! part is *damage*.
 //!
-//! | slot 0 | slot 1 | the payload |
+//! | one slot | the other slot | result |
 //! | --- | --- | --- |
-//! | whole | whole | the one of the higher sequence; if one sequence stands for two payloads, the file is damaged |
-//! | whole | torn or damaged | that of the whole one, and the same the other way round |
-//! | torn or damaged | torn or damaged | the file is damaged: it does not open |
+//! | whole | whole | the higher sequence; an error if equal sequences have different payloads |
+//! | whole | torn or damaged | the whole slot |
+//! | torn or damaged | torn or damaged | an error |
 //!
-//! Why one slot is enough, where two that are written in turn would not be: a payload that counted was durable in both.
-//! So a whole slot holds the newest payload that counted, or the one after it, unless that very slot lost a write; and
-//! then the other one is whole, and has the higher sequence. Only two faults at once, one in each slot, go beyond that,
-//! and they are told unless both slots lost the same writes. Were each payload in one slot only, a bad slot could have
-//! held the newest one, and to go on from the other would be to forget what was acknowledged: a vote, so that the node
-//! could vote twice in a term; a checkpoint's target, with pages written up to it; a generation, which would be removed.
-//! The price is a second sync for each step of a checkpoint, where `node.meta` takes more than one part.
+//! One whole slot is enough, because every acknowledged payload was durable in both. If a slot lost a write, the other
+//! slot has the higher sequence. Faults in both slots are reported, unless both lost the same writes.
+//!
+//! Writing the slots alternately would not be safe. The bad slot might hold the newest payload, and falling back would
+//! forget a vote, a checkpoint target or a generation. The node could then vote twice, misjudge its data file or delete
+//! its data. The cost is a second sync per checkpoint step when `node.meta` needs several parts.
 //!
 //! # Opening
 //!
-//! Opening finds the newest payload, writes it over itself and syncs it, and then does the same with the other slot, which
-//! mends that one. What is read may come from the page cache of a process that died before its sync, or whose sync failed,
-//! which leaves pages that no later sync writes; and what is done with the payload rests on it: files are removed that an
-//! older payload needs, pages are written up to a target, a vote is repeated without being saved. Until the newest is
-//! durable, the other slot may hold the only payload that is: so that one comes second. Written over itself a slot
-//! changes nothing on a disk that has it, and is the write that was under way on one that does not.
-//!
-//! A sector of a slot: see [`super`].
-//!
-//! All of a file of two slots, for a look at a directory that no node has open: every part of both, in use or not.
-//!
-//! All parts are written when the file is made, and each is written whole or not at all. So every part is sound at any
-//! time, those too that no payload reaches; one that is not was changed by the disk.
+//! Opening rewrites and syncs the slot with the newest payload, and then the other slot, which also repairs it. The
+//! payload may be only in the page cache, if the previous process died before its sync or the sync failed. It must be
+//! durable before the node acts on it by deleting files, writing pages or repeating a vote. The other slot comes second
+//! because it may hold the only durable payload. The rewrite either changes nothing or completes the interrupted write.
 
-use std::io::IoSlice;
+use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
+use calamus_disk::le::{u16_at, u32_at, u64_at};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::space::patience::Shortage;
@@ -82,7 +70,7 @@ use crate::space::patience::Shortage;
 const SLOT_UNIT_BYTES: u64 = 4096;
 const _: () = assert!(SLOT_UNIT_BYTES.is_multiple_of(PART_BYTES as u64));
 
-/// A slot that is not what was written.
+/// A damaged slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct SlotDamage {
@@ -94,7 +82,7 @@ pub struct SlotDamage {
     pub what: String,
 }
 
-/// The newest payload of a file, and how the file is.
+/// The newest payload of a slot file, and any damage found while reading it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Look {
     /// The payload.
@@ -110,119 +98,116 @@ pub struct Look {
 pub struct SlotFile {
     file: Arc<dyn DiskFile>,
     slot_bytes: u64,
-    /// Of the newest payload.
+    /// The sequence of `payload`.
     sequence: u64,
     payload: Vec<u8>,
     mended: Option<SlotDamage>,
-    /// What could not be written whole for want of space, with its sequence: the next write begins with it.
+    /// The sequence and payload of a write that ran out of space. The next write completes it first.
     unfinished: Option<(u64, Vec<u8>)>,
-    /// Why a write failed: the next payload would be numbered as that one was, and which of them is there is not known.
+    /// A write failed with an unknown outcome. Another write would reuse its sequence, so none is allowed.
     failed: Option<StorageError>,
 }
 
 impl SlotFile {
-    /// Makes the file with its first payload, durably: it gets its name only when it is whole.
+    /// Durably creates the file. It gets its final name only once it is complete.
     ///
     /// # Errors
-    /// Those of the disk; `AlreadyExists` if a file of this name is there.
+    /// I/O errors, and `AlreadyExists`.
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096, or the payload does not fit.
     pub fn create(disk: &dyn Disk, path: &Path, slot_bytes: u64, first_payload: &[u8]) -> Result<Self, StorageError> {
         check_slot_size(slot_bytes);
         if disk.exists(path)? {
-            let error = std::io::Error::new(std::io::ErrorKind::AlreadyExists, "it is there already");
-            return Err(StorageError::io(path, 0, "create", &error));
+            return Err(StorageError::with_kind(path, "create", ErrorKind::AlreadyExists, "the file already exists"));
         }
         Self::replace(disk, path, slot_bytes, first_payload)
     }
 
-    /// As [`Self::create`], and what stands under the name is replaced, whatever it is: it is there until the new file is
-    /// whole.
+    /// Like [`Self::create`], but atomically replaces an existing file.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// I/O errors.
     ///
     /// # Panics
     /// As [`Self::create`].
     pub fn replace(disk: &dyn Disk, path: &Path, slot_bytes: u64, first_payload: &[u8]) -> Result<Self, StorageError> {
         check_slot_size(slot_bytes);
-        let unnamed = path.with_added_extension("new");
-        if disk.exists(&unnamed)? {
-            disk.remove_file(&unnamed)?;
+        let temporary = path.with_added_extension("new");
+        if disk.exists(&temporary)? {
+            disk.remove_file(&temporary)?;
         }
-        let file = disk.open(&unnamed, OpenMode::CreateNew)?;
-        // All of it is written once, so that later writes change no metadata, and so that a part that is not sound is
-        // never one that was not written yet.
-        let parts = (0..2 * parts_of(slot_bytes)).flat_map(|number| Part::NEVER_WRITTEN.encode(number, &[]));
+        let file = disk.open(&temporary, OpenMode::CreateNew)?;
+        // Writing every part now means that later writes change no metadata, and that an invalid part is always damage.
+        let parts = (0..2 * parts_of(slot_bytes)).flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[]));
         let empty: Vec<u8> = parts.collect();
         file.write_at(&[IoSlice::new(&empty)], 0)?;
         let (mended, unfinished, failed) = (None, None, None);
         let mut slots = Self { file, slot_bytes, sequence: 0, payload: Vec::new(), mended, unfinished, failed };
         slots.write(first_payload)?;
-        disk.rename(&unnamed, path)?;
+        disk.rename(&temporary, path)?;
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         disk.sync_dir(parent.unwrap_or(Path::new(".")))?;
         Ok(Self { file: disk.open(path, OpenMode::Write)?, ..slots })
     }
 
-    /// Opens the file and returns its newest payload, which is durable then, in both slots: one that was damaged is mended.
-    /// The file's name is not durable: that is up to a sync of the directory.
+    /// Opens the file, makes its newest payload durable in both slots, and returns that payload. This repairs a damaged
+    /// slot. It does not sync the directory.
     ///
     /// # Errors
-    /// Those of the disk; `Corrupted` if the newest payload may be lost.
+    /// I/O errors; `Corrupted` if the newest payload may be lost.
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096.
     pub fn open(disk: &dyn Disk, path: &Path, slot_bytes: u64) -> Result<(Self, Vec<u8>), StorageError> {
         check_slot_size(slot_bytes);
         let file = disk.open(path, OpenMode::Write)?;
-        let Look { payload, damage, sequence, slot } = look(&*file, slot_bytes)?;
+        let Look { payload, damage, sequence, slot } = read_newest(&*file, slot_bytes)?;
         let (mended, unfinished, failed) = (damage, None, None);
         let slots = Self { file, slot_bytes, sequence, payload: payload.clone(), mended, unfinished, failed };
         slots.put(slot, sequence, &payload)?;
         if slots.mended.is_some() {
-            slots.mend(1 - slot)?;
+            slots.repair(1 - slot)?;
         } else {
             slots.put(1 - slot, sequence, &payload)?;
         }
         Ok((slots, payload))
     }
 
-    /// Reads the newest payload and changes nothing, for a look at a directory that no node has open.
+    /// Reads the newest payload without writing anything. For offline tools.
     ///
     /// # Errors
-    /// Those of the disk; `Corrupted` if the newest payload may be lost.
+    /// I/O errors; `Corrupted` if the newest payload may be lost.
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096.
     pub fn look(disk: &dyn Disk, path: &Path, slot_bytes: u64) -> Result<Look, StorageError> {
         check_slot_size(slot_bytes);
-        look(&*disk.open(path, OpenMode::Read)?, slot_bytes)
+        read_newest(&*disk.open(path, OpenMode::Read)?, slot_bytes)
     }
 
-    /// The payload of [`Self::look`].
+    /// Returns only the payload of [`Self::look`].
     ///
     /// # Errors
-    /// As there.
+    /// Like [`Self::look`].
     ///
     /// # Panics
-    /// As there.
+    /// Like [`Self::look`].
     pub fn read(disk: &dyn Disk, path: &Path, slot_bytes: u64) -> Result<Vec<u8>, StorageError> {
         Ok(Self::look(disk, path, slot_bytes)?.payload)
     }
 
-    /// Replaces the payload; durable when this returns. After an error the file must be opened anew: which payload it
-    /// holds is not known. After one for want of space or memory ([`Shortage::of`]) it may be written to again.
+    /// Durably replaces the payload. After a [`Shortage`], the write may be retried. After any other error the content
+    /// is unknown, and the file must be reopened.
     ///
     /// # Errors
-    /// Those of the disk; `Poisoned` ever after.
+    /// I/O errors, and `Poisoned` after an earlier failure.
     ///
     /// # Panics
     /// When the payload does not fit.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), StorageError> {
-        let room = room_bytes(self.slot_bytes);
-        assert!(payload.len() <= room, "a payload of {} bytes in a slot for {room}", payload.len());
+        let capacity = room_bytes(self.slot_bytes);
+        assert!(payload.len() <= capacity, "a payload of {} bytes in a slot for {capacity}", payload.len());
         self.check_failed()?;
         if let Some((sequence, unfinished)) = self.unfinished.take() {
             self.write_as(sequence, &unfinished)?;
@@ -234,14 +219,13 @@ impl SlotFile {
     }
 
     fn write_as(&mut self, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
-        self.put_both(sequence, payload).inspect_err(|error| self.note(error, sequence, payload))?;
+        self.put_both(sequence, payload).inspect_err(|error| self.record_failure(error, sequence, payload))?;
         self.sequence = sequence;
         self.payload = payload.to_vec();
         Ok(())
     }
 
-    /// A write has failed.
-    fn note(&mut self, error: &StorageError, sequence: u64, payload: &[u8]) {
+    fn record_failure(&mut self, error: &StorageError, sequence: u64, payload: &[u8]) {
         if Shortage::of(error).is_some() {
             self.unfinished = Some((sequence, payload.to_vec()));
         } else {
@@ -249,11 +233,10 @@ impl SlotFile {
         }
     }
 
-    /// Reads both slots anew, past what is cached where that can be, and mends one that does not hold the newest payload:
-    /// what this file holds is known here, so both may be bad.
+    /// Reads both slots, bypassing the page cache, and repairs them from memory. Works even if both are damaged.
     ///
     /// # Errors
-    /// Those of the disk; `Poisoned` after a write that failed.
+    /// I/O errors; `Poisoned` after a write that failed.
     pub fn scrub(&mut self) -> Result<Vec<SlotDamage>, StorageError> {
         self.check_failed()?;
         if self.unfinished.is_some() {
@@ -265,26 +248,26 @@ impl SlotFile {
             let what = match Slot::read(&*self.file, slot, self.slot_bytes, true).or_else(Slot::unreadable)? {
                 Slot::Whole(sequence, payload) if sequence == self.sequence && payload == self.payload => continue,
                 Slot::Whole(sequence, _) => format!("it holds sequence {sequence} and should hold {}", self.sequence),
-                Slot::Torn => "its parts are not of one write".into(),
+                Slot::Torn => "its parts come from different writes".into(),
                 Slot::Damaged(what) => what,
             };
             found.push(damaged(&*self.file, slot, self.slot_bytes, &what));
             let (sequence, payload) = (self.sequence, self.payload.clone());
-            self.mend(slot).inspect_err(|error| self.note(error, sequence, &payload))?;
+            self.repair(slot).inspect_err(|error| self.record_failure(error, sequence, &payload))?;
         }
         Ok(found)
     }
 
-    /// The slot that opening found damaged, and mended.
+    /// The slot that opening repaired, if any.
     #[must_use]
     pub fn mended(&self) -> Option<&SlotDamage> {
         self.mended.as_ref()
     }
 
-    /// Whether it is known which payload the file holds.
+    /// Checks that the file's content is known.
     ///
     /// # Errors
-    /// `Poisoned` after a write that failed, or that found no space and was not made again yet.
+    /// `Poisoned` after a failed write, or while a write that ran out of space is unfinished.
     pub fn check(&self) -> Result<(), StorageError> {
         if self.unfinished.is_some() {
             return Err(StorageError::Poisoned(format!("{} is not written whole", self.path().display())));
@@ -298,7 +281,7 @@ impl SlotFile {
 
     fn put_both(&self, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
         self.put_unsynced(0, sequence, payload)?;
-        // Of one part each, neither slot can be torn: both may be under way at once.
+        // Single-part slots cannot tear, so they can share one sync.
         if payload.len().max(self.payload.len()) > PART_PAYLOAD_BYTES {
             self.file.sync_data()?;
         }
@@ -310,12 +293,12 @@ impl SlotFile {
         self.file.sync_data()
     }
 
-    /// Writes all of a damaged slot: a disk block that cannot be read can only be written whole.
-    fn mend(&self, slot: u64) -> Result<(), StorageError> {
+    /// Rewrites the entire slot, because an unreadable disk block can only be written whole.
+    fn repair(&self, slot: u64) -> Result<(), StorageError> {
         let first = first_part(slot, self.slot_bytes);
         let mut bytes = encode(first, self.sequence, &self.payload);
         let unused = (first..first + parts_of(self.slot_bytes)).skip(bytes.len() / PART_BYTES);
-        bytes.extend(unused.flat_map(|number| Part::NEVER_WRITTEN.encode(number, &[])));
+        bytes.extend(unused.flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[])));
         self.file.write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)?;
         self.file.sync_data()
     }
@@ -325,7 +308,7 @@ impl SlotFile {
         self.file.write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)
     }
 
-    /// The number of the newest payload.
+    /// The sequence number of the newest payload.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
@@ -358,13 +341,13 @@ fn first_part(slot: u64, slot_bytes: u64) -> u16 {
     u16::try_from(slot).expect("0 or 1") * parts_of(slot_bytes)
 }
 
-/// What a slot is.
+/// The condition of a slot.
 enum Slot {
-    /// It holds the payload of this sequence.
+    /// A sequence and its payload.
     Whole(u64, Vec<u8>),
-    /// All of its parts are sound, and not of one write.
+    /// Valid parts from different writes.
     Torn,
-    /// Not what was written, and why.
+    /// Describes the defect.
     Damaged(String),
 }
 
@@ -383,20 +366,20 @@ impl Slot {
     }
 
     fn of(bytes: &[u8], first_number: u16) -> Self {
-        let first = match Part::decode(bytes, first_number) {
+        let first = match PartHeader::decode(bytes, first_number) {
             Ok(first) => first,
             Err(what) => return Self::Damaged(format!("part 0: {what}")),
         };
         let length = first.payload_bytes as usize;
         let parts = length.div_ceil(PART_PAYLOAD_BYTES);
-        // What lies behind the parts of a payload is of no interest, and neither is a length that no slot has room for.
+        // Parts after the payload are ignored, but the payload must fit the slot.
         if parts * PART_BYTES > bytes.len() {
             return Self::Damaged("part 0: the file ends too early".into());
         }
         let mut payload = Vec::with_capacity(length);
         let mut torn = false;
         for (number, bytes) in (first_number..).zip(bytes.chunks(PART_BYTES)).take(parts) {
-            match Part::decode(bytes, number) {
+            match PartHeader::decode(bytes, number) {
                 Ok(part) if part == first => {
                     let piece = PART_PAYLOAD_BYTES.min(length - payload.len());
                     payload.extend_from_slice(&bytes[PART_HEADER_BYTES..PART_HEADER_BYTES + piece]);
@@ -419,8 +402,8 @@ fn damaged(file: &dyn DiskFile, slot: u64, slot_bytes: u64, what: &str) -> SlotD
     SlotDamage { file: file.path().to_path_buf(), offset: slot * slot_bytes, what: format!("slot {slot}: {what}") }
 }
 
-/// The newest payload, by the table above.
-fn look(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
+/// Chooses the newest payload: see "Torn or damaged" above.
+fn read_newest(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
     let damaged = |slot, what: &str| Some(damaged(file, slot, slot_bytes, what));
     let corrupted = |what: &str| Err(StorageError::corrupted(file.path(), 0, what));
     let slots = match [0, 1].map(|slot| Slot::read(file, slot, slot_bytes, false)) {
@@ -430,10 +413,10 @@ fn look(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
     let (slot, sequence, payload, damage) = match slots {
         (Slot::Whole(zero, payload), Slot::Whole(one, other)) => {
             if zero == one && payload != other {
-                return corrupted(&format!("both slots say sequence {zero}, and hold different payloads"));
+                return corrupted(&format!("both slots have sequence {zero} but different payloads"));
             }
             let lost = |slot, has, newest: u64| {
-                let what = format!("it holds sequence {has} beside {newest}: it lost a write");
+                let what = format!("it holds sequence {has} instead of {newest}: it lost a write");
                 (newest - has > 1).then(|| damaged(slot, &what)).flatten()
             };
             if one > zero { (1, one, other, lost(0, zero, one)) } else { (0, zero, payload, lost(1, one, zero)) }
@@ -445,7 +428,7 @@ fn look(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
         (zero, one) => {
             let words = |slot| match slot {
                 Slot::Damaged(what) => what,
-                _ => "its parts are not of one write".into(),
+                _ => "its parts come from different writes".into(),
             };
             return corrupted(&format!("both slots are bad: slot 0: {}; slot 1: {}", words(zero), words(one)));
         }
@@ -458,23 +441,22 @@ fn look(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageError> {
 
 const MAGIC: [u8; 4] = *b"CSLT";
 const FORMAT_VERSION: u16 = 3;
-/// The size of a part, in bytes: what a disk writes whole or not at all.
+/// A part is one sector, so it is written atomically.
 const PART_BYTES: usize = 512;
 const PART_HEADER_BYTES: usize = 28;
-/// How much of a payload a part holds, in bytes.
 const PART_PAYLOAD_BYTES: usize = PART_BYTES - PART_HEADER_BYTES;
 const CRC_OFFSET: usize = 24;
 const _: () = assert!(CRC_OFFSET + 4 == PART_HEADER_BYTES);
 
-/// What a part says of the write that it belongs to: equal in all parts of one write.
+/// The header fields that all parts of one write share.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Part {
+struct PartHeader {
     sequence: u64,
     payload_bytes: u32,
     payload_crc: u32,
 }
 
-impl Part {
+impl PartHeader {
     const NEVER_WRITTEN: Self = Self { sequence: 0, payload_bytes: 0, payload_crc: 0 };
 
     fn encode(&self, number: u16, payload: &[u8]) -> [u8; PART_BYTES] {
@@ -493,21 +475,19 @@ impl Part {
 
     fn decode(bytes: &[u8], number: u16) -> Result<Self, &'static str> {
         let Some(bytes) = bytes.first_chunk::<PART_BYTES>() else { return Err("the file ends too early") };
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"));
         if bytes[0..4] != MAGIC {
             return Err("no slot magic");
         }
-        if u16::from_le_bytes([bytes[4], bytes[5]]) != FORMAT_VERSION {
+        if u16_at(bytes, 4) != FORMAT_VERSION {
             return Err("unknown format version");
         }
-        if part_crc(bytes) != u32_at(CRC_OFFSET) {
+        if part_crc(bytes) != u32_at(bytes, CRC_OFFSET) {
             return Err("it does not match its checksum");
         }
-        if u16::from_le_bytes([bytes[6], bytes[7]]) != number {
+        if u16_at(bytes, 6) != number {
             return Err("it belongs elsewhere");
         }
-        let sequence = u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes"));
-        Ok(Self { sequence, payload_bytes: u32_at(16), payload_crc: u32_at(20) })
+        Ok(Self { sequence: u64_at(bytes, 8), payload_bytes: u32_at(bytes, 16), payload_crc: u32_at(bytes, 20) })
     }
 }
 
@@ -518,10 +498,10 @@ fn part_crc(bytes: &[u8; PART_BYTES]) -> u32 {
     hasher.finalize()
 }
 
-/// The parts of a payload, one behind the other; one part at least. The first has this number.
+/// Encodes a payload as one or more parts, numbered from `first_number`.
 fn encode(first_number: u16, sequence: u64, payload: &[u8]) -> Vec<u8> {
     let payload_bytes = u32::try_from(payload.len()).expect("slots are small");
-    let part = Part { sequence, payload_bytes, payload_crc: crc32fast::hash(payload) };
+    let part = PartHeader { sequence, payload_bytes, payload_crc: crc32fast::hash(payload) };
     if payload.is_empty() {
         return part.encode(first_number, payload).to_vec();
     }
@@ -529,7 +509,7 @@ fn encode(first_number: u16, sequence: u64, payload: &[u8]) -> Vec<u8> {
     pieces.flat_map(|(number, piece)| part.encode(number, piece)).collect()
 }
 
-/// A part that is not what was written.
+/// A damaged part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnsoundPart {
     /// Where its slot begins in the file, in bytes.
@@ -540,12 +520,14 @@ pub struct UnsoundPart {
     pub what: String,
 }
 
-/// What stands in a file of two slots.
+/// A check of every part of a slot file, for offline tools.
+///
+/// Creating the file writes all parts, and each write of a part is atomic. So even an unused part must be valid.
 #[derive(Clone, Debug)]
 pub struct SlotsSurvey {
     /// The newest payload, or why it is lost.
     pub newest: Result<Look, StorageError>,
-    /// Parts that are not sound.
+    /// The damaged parts.
     pub unsound: Vec<UnsoundPart>,
 }
 
@@ -553,7 +535,7 @@ impl SlotsSurvey {
     /// Reads the file, and changes nothing.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// I/O errors.
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096.
@@ -567,7 +549,7 @@ impl SlotsSurvey {
                 let mut bytes = [0; PART_BYTES];
                 let offset = slot_offset + u64::from(number) * PART_BYTES as u64;
                 let got = file.read_at(&mut bytes, offset)?;
-                if let Err(what) = Part::decode(&bytes[..got], first_part(slot, slot_bytes) + number) {
+                if let Err(what) = PartHeader::decode(&bytes[..got], first_part(slot, slot_bytes) + number) {
                     let what = format!("slot {slot}: part {number}: {what}");
                     unsound.push(UnsoundPart { slot_offset, offset, what });
                 }
@@ -577,7 +559,7 @@ impl SlotsSurvey {
         if end > slot_offset {
             unsound.push(UnsoundPart { slot_offset, offset: slot_offset, what: format!("the file has {end} bytes") });
         }
-        Ok(Self { newest: look(&*file, slot_bytes), unsound })
+        Ok(Self { newest: read_newest(&*file, slot_bytes), unsound })
     }
 }
 
@@ -587,7 +569,7 @@ mod tests {
     use calamus_disk::SimDisk;
 
     #[test]
-    fn every_byte_of_both_slots_is_looked_at() {
+    fn every_byte_of_both_slots_is_checked() {
         const SLOT_BYTES: u64 = 4096;
         let (disk, path) = (SimDisk::new(1), Path::new("/slots"));
         let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, b"first").expect("works");

@@ -61,12 +61,12 @@ fn the_newest_payload_comes_back() {
         assert_eq!(payload, vec![round; usize::from(round)]);
         slots.write(&vec![round + 1; usize::from(round) + 1]).expect("write");
     }
-    let error = SlotFile::create(&*disk, &path, SLOT_BYTES, b"").err().expect("it is there");
+    let error = SlotFile::create(&*disk, &path, SLOT_BYTES, b"").err().expect("it exists");
     assert!(error.to_string().contains("already"), "{error}");
     assert_eq!(SlotFile::open(&*disk, &path, SLOT_BYTES).expect("open").1, [7; 7]);
 }
 
-/// Flips bits of a file, and flips them back when it goes.
+/// Flips bits of a file, and restores them when dropped.
 struct Flipped<'a>(&'a SimDisk, Vec<u64>);
 
 impl<'a> Flipped<'a> {
@@ -82,7 +82,7 @@ impl Drop for Flipped<'_> {
     }
 }
 
-/// Every byte of either slot: the other one has the payload, and the bad one is named, and mended by opening.
+/// For damage at any byte of one slot, the other slot supplies the payload. Opening reports and repairs the damage.
 #[test]
 fn a_flipped_bit_in_one_slot_loses_nothing() {
     let disk = SimDisk::new(1);
@@ -105,7 +105,7 @@ fn a_flipped_bit_in_one_slot_loses_nothing() {
     }
 }
 
-/// Both slots at once: the file does not open, and says why; nothing is written.
+/// With both slots damaged, opening fails with the reason and writes nothing.
 #[test]
 fn a_flipped_bit_in_both_slots_is_damage() {
     let disk = SimDisk::new(1);
@@ -124,8 +124,8 @@ fn a_flipped_bit_in_both_slots_is_damage() {
     }
 }
 
-/// A write of one slot that never reached the disk, though its sync said so, or that landed in the other one: what counts
-/// is in the other slot. Every write that there is, one at a time; the payload is never older than what counts.
+/// Each write in turn is lost or misdirected despite a successful sync. The other slot still has the acknowledged
+/// payload.
 #[test]
 fn a_lost_or_misdirected_write_loses_nothing() {
     use calamus_disk::{Fault, Trouble};
@@ -141,7 +141,7 @@ fn a_lost_or_misdirected_write_loses_nothing() {
                 assert_eq!(look.payload, [payload; 900], "{fault:?} of write {writes}");
             }
             assert_eq!(disk.faults_happened(), 1);
-            // The last of them is seen by whoever knows what should be there.
+            // Only a scrub detects a fault in the last write, because it knows the expected payload.
             let found = slots.scrub().expect("works");
             assert_eq!(found.is_empty(), writes < 6, "{fault:?} of write {writes}: {found:?}");
             assert!(slots.scrub().expect("works").is_empty(), "mended");
@@ -150,7 +150,7 @@ fn a_lost_or_misdirected_write_loses_nothing() {
     }
 }
 
-/// A vote takes one sector: an election waits for one sync of it, and not for two.
+/// A vote fits one sector, so an election waits for only one sync.
 #[test]
 fn a_payload_of_one_part_is_synced_once() {
     let (disk, path) = (SimDisk::new(1), Path::new("/vote"));
@@ -166,7 +166,7 @@ fn a_payload_of_one_part_is_synced_once() {
     assert_eq!(operations(&[4; 3]), 3);
 }
 
-/// Whoever has the file open knows what is in it, and mends both slots.
+/// An open file has its payload in memory, so it can repair both slots.
 #[test]
 fn a_scrub_mends_both_slots() {
     let disk = SimDisk::new(1);
@@ -180,9 +180,9 @@ fn a_scrub_mends_both_slots() {
     assert_eq!(SlotFile::open(&disk.crash(CrashChoice::LoseAll), path, SLOT_BYTES).expect("open").1, [1; 900]);
 }
 
-/// All parts of a write are sound, each by itself, and come from writes of one number: it is a torn one, still.
+/// Valid parts from two writes with the same sequence still make a torn slot.
 #[test]
-fn parts_of_two_writes_with_one_number_are_no_payload() {
+fn parts_of_two_writes_with_one_sequence_are_not_combined() {
     let path = Path::new("/vote");
     let disk = SimDisk::new(1);
     drop(SlotFile::create(&disk, path, SLOT_BYTES, &[1; 900]).expect("create"));
@@ -215,8 +215,8 @@ fn a_short_file_is_damage() {
     assert!(error.to_string().contains("the file ends too early"), "{error}");
 }
 
-/// A process is killed at every operation, after its last sync failed or not; the next one reads a payload. That it has
-/// said what it read is as good as a promise: a power cut does not take it back.
+/// Kills the process at every operation, with and without a failed sync. The payload that the next process reads must
+/// survive a power cut.
 #[test]
 fn kills_and_then_a_power_cut() {
     let payloads: Vec<Vec<u8>> = (1..6_u8).map(|round| vec![round; 700 * usize::from(round)]).collect();
@@ -235,7 +235,7 @@ fn kills_and_then_a_power_cut() {
             }
             if failed_sync {
                 next.fail_next_sync();
-                next.open(path, OpenMode::Write).expect("it is there").sync_data().expect_err("told to fail");
+                next.open(path, OpenMode::Write).expect("it exists").sync_data().expect_err("injected failure");
             }
             next.sync_dir(root).expect("sync");
             let payload = SlotFile::open(&next, path, SLOT_BYTES).expect("open").1;
@@ -251,8 +251,7 @@ fn kills_and_then_a_power_cut() {
     assert!(opened > 15, "only {opened} kills left a file");
 }
 
-/// While the newest payload is made durable, the one before it stays in the other slot: the power may go in the middle of
-/// that, too.
+/// The power may also fail during opening, so the older slot must stay intact until the newer slot is durable.
 #[test]
 fn opening_risks_no_older_payload() {
     let path = Path::new("/vote");
@@ -260,7 +259,7 @@ fn opening_risks_no_older_payload() {
     let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, &[1; 2000]).expect("create");
     slots.write(&[2; 2000]).expect("write");
     disk.fail_next_sync();
-    slots.write(&[3; 2000]).expect_err("told to fail");
+    slots.write(&[3; 2000]).expect_err("injected failure");
     for boundary in 0..5 {
         let next = disk.kill();
         next.crash_after(boundary);
@@ -283,11 +282,11 @@ fn reading_changes_nothing() {
     assert_eq!(disk.operation_count(), operations);
 }
 
-/// A power cut at every operation: the payload is the last one acknowledged, or the one in flight, never less.
+/// After a power cut at any operation, the file holds the last acknowledged payload or the payload in flight.
 #[test]
 fn power_cuts() {
     power_cuts_of(&(1..6_u8).map(|round| vec![round; 700 * usize::from(round)]).collect::<Vec<_>>(), 24);
-    // Of one part, and from one to several and back.
+    // Single-part payloads, then payloads that grow to several parts and shrink again.
     power_cuts_of(&(1..6_u8).map(|round| vec![round; 90 * usize::from(round)]).collect::<Vec<_>>(), 19);
     power_cuts_of(&[vec![1; 9], vec![2; 1900], vec![3; 484], vec![4; 484], vec![5; 485]], 22);
 }
@@ -313,15 +312,16 @@ fn power_cuts_of(payloads: &[Vec<u8>], operations: u64) {
             let context = format!("boundary {boundary}, {choice:?}, acknowledged {acknowledged:?}");
             match (acknowledged, found) {
                 (None, Err(_)) => {
-                    SlotFile::create(&after, path, SLOT_BYTES, b"again").expect("a half-made file is in nobody's way");
+                    SlotFile::create(&after, path, SLOT_BYTES, b"again")
+                        .expect("a partial file does not block creation");
                 }
                 (None, Ok((_, payload))) => assert_eq!(payload, payloads[0], "{context}"),
                 (Some(_), Err(error)) => panic!("{context}: {error}"),
                 (Some(last), Ok((mut slots, payload))) => {
                     let in_flight = payloads.get(last + 1).is_some_and(|next| *next == payload);
                     assert!(payload == payloads[last] || in_flight, "{context}");
-                    slots.write(b"goes on").expect("write");
-                    assert_eq!(SlotFile::open(&after, path, SLOT_BYTES).expect("open").1, b"goes on", "{context}");
+                    slots.write(b"another").expect("write");
+                    assert_eq!(SlotFile::open(&after, path, SLOT_BYTES).expect("open").1, b"another", "{context}");
                 }
             }
         }
@@ -329,7 +329,7 @@ fn power_cuts_of(payloads: &[Vec<u8>], operations: u64) {
     }
 }
 
-/// Each write of a payload finds no space once, and so does one of those that finish it; the power may go at any time.
+/// Each write in turn runs out of space, and so does one write of the retry. The power may fail at any time.
 #[test]
 fn a_payload_that_found_no_space_is_finished_before_the_next_one() {
     let path = Path::new("/vote");

@@ -1,34 +1,25 @@
-//! Page versions: which content of a page a reader sees.
+//! Page versions and the registry of readers: which content of a page each snapshot sees.
 //!
-//! A page keeps its number for life. A batch that changes it makes a *version*: its whole content as of the batch's last
-//! txn id. The data file holds, for each page, the content as of some finished or running checkpoint. So a source at
-//! snapshot `s` takes, for each page, the newest version not above `s`, and where there is none, the data file.
+//! A page never changes its number. A batch that modifies it creates a *version*: the whole page as of the batch's last
+//! txn id. A reader at snapshot `s` uses the newest version at or below `s`, or else the data file. Three rules make
+//! that correct:
+//! - A checkpoint writes only versions at or below its own snapshot, which is no newer than any reader's. Later readers
+//!   open at the applied state, which is at least as new. So the checkpointer never overwrites a page that a reader
+//!   sees through the map.
+//! - A version is dropped only after a finished checkpoint has written it, or when no registered snapshot lies between
+//!   it and the page's next applied version.
+//! - Staged versions are newer than every snapshot, so only the open batch sees them. Dropping them requires the batch
+//!   lock.
 //!
-//! Why that is right at every moment, with `o` the oldest registered snapshot (every reader and the checkpointer):
-//! - The checkpointer writes into the file only versions not above its own snapshot `t`, and `t <= o` held when it chose
-//!   it; later readers open at `applied >= t`. So no live reader has a snapshot below a version that the file gets, and
-//!   a slice of the map that a reader may hold is never overwritten.
-//! - A version is dropped from the table only when the file already holds it (the checkpoint that wrote it is finished),
-//!   or when no registered snapshot lies between it and the next applied version of the page.
-//! - Staged versions lie above every snapshot; dropping them is invisible to readers. Only the open batch sees them, and
-//!   whoever drops them holds the batch lock.
+//! # The registry
 //!
-//! The table of page versions: page number and snapshot to content.
+//! A reader registers and unregisters under the lock of its thread's lane (see `lanes.rs`). Publishing a state locks
+//! all lanes. So a reader either opens first and is counted, or opens later and sees the new state. Hence *a snapshot
+//! is registered before any version that it needs can be dropped*. Registering the checkpointer and expiring readers
+//! also lock all lanes.
 //!
-//! The registry of snapshots in use, and the state that new ones show.
-//!
-//! A reader is opened and dropped under the lock of its thread's lane alone (see [`super::lanes`]); there it is noted
-//! with its snapshot, its age and the place where it was opened. A publication, and whoever asks for the oldest reader,
-//! holds the locks of all lanes. So:
-//! - a reader that opened before a publication is in its lane when the publication counts who is there;
-//! - one that opens after it sees the new state, since the publication took the old one out of every lane;
-//! - and there is no third case: *a snapshot is registered before anything that it might need can be judged unneeded*.
-//!
-//! The same holds for the checkpointer, which chooses its snapshot and is registered under all the locks, and for expiry.
-//!
-//! Each lane has its own reference-counted box for the newest state, made by the first reader that opens there after a
-//! publication: readers in different lanes write to no cache line in common. Otherwise opening allocates nothing once a
-//! lane has had as many readers at a time.
+//! The first reader in a lane after a publication allocates that lane's own `Arc` of the state, so lanes share no
+//! reference count. Apart from that, opening a reader allocates only when the lane needs another slot.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -58,7 +49,7 @@ pub enum Image {
 }
 
 impl Image {
-    /// The checksum that the content carries; 0 for a free page.
+    /// The page's checksum, or 0 for a free page.
     #[must_use]
     pub fn checksum(&self) -> u64 {
         match self {
@@ -102,7 +93,7 @@ impl Hasher for PageHasher {
     }
 }
 
-/// Most pages have one version: a large delete makes millions of them, which are to take no memory of their own.
+/// Most pages have one version, which is stored inline: a large delete creates millions of them.
 type Shard = HashMap<PageNumber, SmallVec<[Version; 1]>, BuildHasherDefault<PageHasher>>;
 
 /// Versions by page, ascending by txn id.
@@ -114,11 +105,8 @@ pub struct VersionTable {
 
 impl Default for VersionTable {
     fn default() -> Self {
-        Self {
-            present: PageBits::default(),
-            shards: std::array::from_fn(|_| RwLock::default()),
-            bytes: AtomicUsize::new(0),
-        }
+        let shards = std::array::from_fn(|_| RwLock::default());
+        Self { present: PageBits::default(), shards, bytes: AtomicUsize::new(0) }
     }
 }
 
@@ -133,7 +121,7 @@ impl VersionTable {
         self.present.contains(number)
     }
 
-    /// The newest version not above `snapshot`; `None` where the data file has the content.
+    /// The newest version at or below `snapshot`. `None` means that the data file has the content.
     #[must_use]
     pub fn newest_at(&self, number: PageNumber, snapshot: TxnId) -> Option<Image> {
         if !self.present.contains(number) {
@@ -147,7 +135,7 @@ impl VersionTable {
     /// Adds a version.
     ///
     /// # Panics
-    /// When the page has a version as new or newer.
+    /// If the page already has a version at or above `txn_id`.
     pub fn push(&self, number: PageNumber, txn_id: TxnId, image: Image) {
         self.bytes.fetch_add(image.bytes(), Ordering::Relaxed);
         let mut shard = self.shard(number).write();
@@ -159,13 +147,13 @@ impl VersionTable {
         self.present.insert(number);
     }
 
-    /// Drops the page's versions for which `gone` says so; it is shown each version's txn id and the next one's.
-    fn retain(&self, number: PageNumber, mut gone: impl FnMut(TxnId, Option<TxnId>) -> bool) {
+    /// Drops the versions for which `gone(txn id, next version's txn id)` is true.
+    fn drop_if(&self, number: PageNumber, mut gone: impl FnMut(TxnId, Option<TxnId>) -> bool) {
         let mut shard = self.shard(number).write();
         let Some(versions) = shard.get_mut(&number) else { return };
         let (mut kept, mut freed) = (0, 0);
         for place in 0..versions.len() {
-            // What stays moves down over what goes; what is behind `place` has not moved yet.
+            // Compacts in place. Entries after `place` have not moved yet.
             let next = versions.get(place + 1).map(|next| next.txn_id);
             if gone(versions[place].txn_id, next) {
                 freed += versions[place].image.bytes();
@@ -182,19 +170,19 @@ impl VersionTable {
         self.bytes.fetch_sub(freed, Ordering::Relaxed);
     }
 
-    /// Drops the version `txn_id` of a page: a staged one that will never be applied.
+    /// Drops a staged version that will never be applied.
     pub fn drop_version(&self, number: PageNumber, txn_id: TxnId) {
-        self.retain(number, |version, _| version == txn_id);
+        self.drop_if(number, |version, _| version == txn_id);
     }
 
-    /// Drops the versions that the data file now holds or has passed: all not above `txn_id`.
+    /// Drops the versions at or below `txn_id`, after a checkpoint has written that state.
     pub fn drop_up_to(&self, number: PageNumber, txn_id: TxnId) {
-        self.retain(number, |version, _| version <= txn_id);
+        self.drop_if(number, |version, _| version <= txn_id);
     }
 
     /// Drops the versions that none of `snapshots` (ascending) sees and that are not the newest applied.
     pub fn prune(&self, number: PageNumber, applied: TxnId, snapshots: &[TxnId]) {
-        self.retain(number, |version, next| match next {
+        self.drop_if(number, |version, next| match next {
             Some(next) if next <= applied => {
                 // Seen by snapshots in version..next.
                 let first = snapshots.partition_point(|snapshot| *snapshot < version);
@@ -208,13 +196,10 @@ impl VersionTable {
     #[must_use]
     pub fn all_of(&self, number: PageNumber) -> Vec<Image> {
         let shard = self.shard(number).read();
-        shard
-            .get(&number)
-            .map(|versions| versions.iter().map(|version| version.image.clone()).collect())
-            .unwrap_or_default()
+        shard.get(&number).into_iter().flatten().map(|version| version.image.clone()).collect()
     }
 
-    /// For each page with a version not above `snapshot`, the newest such; in page order.
+    /// The newest version at or below `snapshot` of every page that has one, in page order.
     #[must_use]
     pub fn collect_at(&self, snapshot: TxnId) -> Vec<(PageNumber, Image)> {
         let mut found = Vec::new();
@@ -242,42 +227,42 @@ impl VersionTable {
     }
 }
 
-/// Every open reader, by snapshot. `S` is the applied state that a snapshot stands for.
+/// The registry of open readers. `S` is the state that a snapshot sees.
 pub struct Readers<S> {
-    lanes: Lanes<Desk<S>>,
-    /// Changed only under the locks of all lanes; read under that of one, or just to look.
-    newest: Mutex<Arc<Shown<S>>>,
+    lanes: Lanes<LaneReaders<S>>,
+    /// Changed only while all lanes are locked. A new reader copies it under its own lane's lock.
+    newest: Mutex<Arc<Publication<S>>>,
 }
 
 /// A state that was published.
-struct Shown<S> {
+struct Publication<S> {
     txn_id: TxnId,
-    /// Counts publications: a txn id may be published again, when an entry of the log changed nothing.
+    /// Orders publications. Txn ids cannot, because a frame that changes nothing republishes the same id.
     publication: u64,
     state: Arc<S>,
 }
 
 /// The readers of a lane.
-struct Desk<S> {
-    /// The newest state, in a box of this lane; none until somebody opens a reader here after a publication.
-    shown: Option<Arc<Shown<S>>>,
-    seats: Vec<Seat<S>>,
+struct LaneReaders<S> {
+    /// This lane's copy of the newest state. A publication clears it, and the next reader fills it.
+    published: Option<Arc<Publication<S>>>,
+    slots: Vec<ReaderSlot<S>>,
     free: Vec<usize>,
 }
 
-struct Seat<S> {
+struct ReaderSlot<S> {
     expired: Arc<AtomicBool>,
-    reader: Option<Reader<S>>,
+    reader: Option<OpenReader<S>>,
 }
 
-struct Reader<S> {
-    shown: Arc<Shown<S>>,
+struct OpenReader<S> {
+    published: Arc<Publication<S>>,
     opened: Instant,
     place: &'static Location<'static>,
     checkpointer: bool,
 }
 
-/// Who holds a snapshot, for status and error messages.
+/// Describes an open reader, for status and error messages.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ReaderInfo {
@@ -291,27 +276,27 @@ pub struct ReaderInfo {
     pub expired: bool,
 }
 
-/// A registered snapshot; dropping it gives the snapshot up.
+/// A registered snapshot. Dropping it unregisters the snapshot.
 pub struct Registration<S> {
-    lane: Arc<Lane<Desk<S>>>,
-    seat: usize,
-    shown: Arc<Shown<S>>,
+    lane: Arc<Lane<LaneReaders<S>>>,
+    slot: usize,
+    published: Arc<Publication<S>>,
     expired: Arc<AtomicBool>,
 }
 
 impl<S> Registration<S> {
     /// The snapshot's state.
     pub fn state(&self) -> &Arc<S> {
-        &self.shown.state
+        &self.published.state
     }
 
     /// The snapshot.
     #[inline]
     pub fn txn_id(&self) -> TxnId {
-        self.shown.txn_id
+        self.published.txn_id
     }
 
-    /// Whether memory ran short and this snapshot's versions may be gone.
+    /// Whether the snapshot has expired for lack of memory. Its versions may be gone.
     #[inline]
     pub fn is_expired(&self) -> bool {
         self.expired.load(Ordering::Acquire)
@@ -319,11 +304,11 @@ impl<S> Registration<S> {
 }
 
 impl<S> Clone for Registration<S> {
-    /// Registers another reader of the same snapshot, expired if this one is: who expires holds this lane's lock too.
+    /// Registers another reader of the same snapshot. It inherits expiry, which the lane's lock keeps stable.
     #[track_caller]
     fn clone(&self) -> Self {
-        let mut desk = self.lane.lock();
-        let other = desk.register(&self.lane, self.shown.clone(), false);
+        let mut local = self.lane.lock();
+        let other = local.register(&self.lane, self.published.clone(), false);
         other.expired.store(self.is_expired(), Ordering::Release);
         other
     }
@@ -331,46 +316,47 @@ impl<S> Clone for Registration<S> {
 
 impl<S> Drop for Registration<S> {
     fn drop(&mut self) {
-        let mut desk = self.lane.lock();
-        let reader = desk.seats[self.seat].reader.take();
-        desk.free.push(self.seat);
-        drop(desk);
-        assert!(reader.is_some(), "a reader left its seat before it was dropped");
+        let mut local = self.lane.lock();
+        let reader = local.slots[self.slot].reader.take();
+        local.free.push(self.slot);
+        drop(local);
+        assert!(reader.is_some(), "a registered reader's slot is empty");
     }
 }
 
-impl<S> Desk<S> {
-    fn new() -> Self {
-        Self { shown: None, seats: Vec::new(), free: Vec::new() }
-    }
-
+impl<S> LaneReaders<S> {
     #[track_caller]
-    fn register(&mut self, lane: &Arc<Lane<Self>>, shown: Arc<Shown<S>>, checkpointer: bool) -> Registration<S> {
+    fn register(
+        &mut self,
+        lane: &Arc<Lane<Self>>,
+        published: Arc<Publication<S>>,
+        checkpointer: bool,
+    ) -> Registration<S> {
         let place = Location::caller();
         let number = self.free.pop().unwrap_or_else(|| {
-            self.seats.push(Seat { expired: Arc::default(), reader: None });
-            self.seats.len() - 1
+            self.slots.push(ReaderSlot { expired: Arc::default(), reader: None });
+            self.slots.len() - 1
         });
-        let seat = &mut self.seats[number];
-        seat.expired.store(false, Ordering::Release);
-        seat.reader = Some(Reader { shown: shown.clone(), opened: Instant::now(), place, checkpointer });
-        Registration { lane: lane.clone(), seat: number, shown, expired: seat.expired.clone() }
+        let slot = &mut self.slots[number];
+        slot.expired.store(false, Ordering::Release);
+        slot.reader = Some(OpenReader { published: published.clone(), opened: Instant::now(), place, checkpointer });
+        Registration { lane: lane.clone(), slot: number, published, expired: slot.expired.clone() }
     }
 
-    fn readers(&self) -> impl Iterator<Item = Taken<'_, S>> {
-        self.seats.iter().filter_map(|seat| Some(Taken { expired: &seat.expired, reader: seat.reader.as_ref()? }))
+    fn readers(&self) -> impl Iterator<Item = ReaderRef<'_, S>> {
+        self.slots.iter().filter_map(|slot| Some(ReaderRef { expired: &slot.expired, reader: slot.reader.as_ref()? }))
     }
 }
 
-/// A seat with a reader.
-struct Taken<'a, S> {
+/// An occupied slot.
+struct ReaderRef<'a, S> {
     expired: &'a AtomicBool,
-    reader: &'a Reader<S>,
+    reader: &'a OpenReader<S>,
 }
 
-impl<S> Taken<'_, S> {
+impl<S> ReaderRef<'_, S> {
     fn txn_id(&self) -> TxnId {
-        self.reader.shown.txn_id
+        self.reader.published.txn_id
     }
 
     fn is_live(&self) -> bool {
@@ -378,48 +364,44 @@ impl<S> Taken<'_, S> {
     }
 
     fn order(&self) -> (u64, Instant) {
-        (self.reader.shown.publication, self.reader.opened)
+        (self.reader.published.publication, self.reader.opened)
     }
 
     fn info(&self) -> ReaderInfo {
-        ReaderInfo {
-            txn_id: self.txn_id(),
-            age: self.reader.opened.elapsed(),
-            place: self.reader.place,
-            expired: !self.is_live(),
-        }
+        let OpenReader { opened, place, .. } = self.reader;
+        ReaderInfo { txn_id: self.txn_id(), age: opened.elapsed(), place, expired: !self.is_live() }
     }
 }
 
 /// Every reader but the checkpointer.
-fn readers<'a, S>(desks: &'a AllLanes<'_, Desk<S>>) -> impl Iterator<Item = Taken<'a, S>> {
-    desks.iter().flat_map(Desk::readers).filter(|taken| !taken.reader.checkpointer)
+fn readers<'a, S>(lanes: &'a AllLanes<'_, LaneReaders<S>>) -> impl Iterator<Item = ReaderRef<'a, S>> {
+    lanes.iter().flat_map(LaneReaders::readers).filter(|entry| !entry.reader.checkpointer)
 }
 
 impl<S> Readers<S> {
     /// A registry whose first snapshots show `state`.
     pub fn new(txn_id: TxnId, state: Arc<S>) -> Self {
-        let newest = Mutex::new(Arc::new(Shown { txn_id, publication: 0, state }));
-        Self { lanes: Lanes::new(Desk::new), newest }
+        let newest = Mutex::new(Arc::new(Publication { txn_id, publication: 0, state }));
+        Self { lanes: Lanes::new(|| LaneReaders { published: None, slots: Vec::new(), free: Vec::new() }), newest }
     }
 
-    /// Makes `state` what new readers see, and returns the snapshots (ascending) that are in use and not expired.
+    /// Publishes `state` to new readers. Returns the unexpired snapshots in use, ascending.
     ///
     /// # Panics
-    /// When the txn id would go back.
+    /// If the txn id decreases.
     pub fn publish(&self, txn_id: TxnId, state: Arc<S>) -> Vec<TxnId> {
-        let mut desks = self.lanes.lock_all();
+        let mut lanes = self.lanes.lock_all();
         {
             let mut newest = self.newest.lock();
             assert!(txn_id >= newest.txn_id, "the applied txn id goes back from {} to {txn_id}", newest.txn_id);
-            *newest = Arc::new(Shown { txn_id, publication: newest.publication + 1, state });
+            *newest = Arc::new(Publication { txn_id, publication: newest.publication + 1, state });
         }
-        for desk in desks.iter_mut() {
-            desk.shown = None;
+        for local in lanes.iter_mut() {
+            local.published = None;
         }
-        let live = desks.iter().flat_map(Desk::readers).filter(Taken::is_live);
-        let mut snapshots: Vec<TxnId> = live.map(|taken| taken.txn_id()).collect();
-        drop(desks);
+        let live = lanes.iter().flat_map(LaneReaders::readers).filter(ReaderRef::is_live);
+        let mut snapshots: Vec<TxnId> = live.map(|entry| entry.txn_id()).collect();
+        drop(lanes);
         snapshots.sort_unstable();
         snapshots.dedup();
         snapshots
@@ -434,70 +416,72 @@ impl<S> Readers<S> {
     #[track_caller]
     pub fn open(&self) -> Registration<S> {
         let lane = self.lanes.mine();
-        let mut desk = lane.lock();
-        let shown = desk.shown.get_or_insert_with(|| {
+        let mut local = lane.lock();
+        let published = local.published.get_or_insert_with(|| {
             let newest = self.newest.lock();
-            Arc::new(Shown { txn_id: newest.txn_id, publication: newest.publication, state: newest.state.clone() })
+            Arc::new(Publication {
+                txn_id: newest.txn_id,
+                publication: newest.publication,
+                state: newest.state.clone(),
+            })
         });
-        let shown = shown.clone();
-        desk.register(lane, shown, false)
+        let published = published.clone();
+        local.register(lane, published, false)
     }
 
-    /// Where a checkpoint may go: the newest snapshot that no reader lies below.
-    fn reachable(&self, desks: &AllLanes<'_, Desk<S>>) -> Option<Arc<Shown<S>>> {
-        let Some(oldest) = readers(desks).min_by_key(Taken::order) else { return Some(self.newest.lock().clone()) };
-        let live = readers(desks).any(|taken| taken.txn_id() == oldest.txn_id() && taken.is_live());
-        live.then(|| oldest.reader.shown.clone())
+    /// The newest snapshot that a checkpoint may write.
+    fn reachable(&self, lanes: &AllLanes<'_, LaneReaders<S>>) -> Option<Arc<Publication<S>>> {
+        let Some(oldest) = readers(lanes).min_by_key(ReaderRef::order) else { return Some(self.newest.lock().clone()) };
+        let live = readers(lanes).any(|entry| entry.txn_id() == oldest.txn_id() && entry.is_live());
+        live.then(|| oldest.reader.published.clone())
     }
 
-    /// Registers the checkpointer at the newest snapshot that no reader lies below: the oldest reader's, else the
-    /// newest state.
+    /// Registers the checkpointer at the oldest reader's snapshot, or at the newest state if no reader is open.
     ///
-    /// `None` while an expired reader is the oldest and still lives: it may hold slices of the map, so nothing newer
-    /// may be written over them, and its own snapshot is not whole any more, since versions that only it needed are
-    /// gone.
+    /// Returns `None` while the oldest reader is expired but not dropped. Its mapped pages must not be overwritten, and
+    /// its own snapshot is incomplete because some of its versions are gone.
     #[track_caller]
     pub fn open_for_checkpoint(&self) -> Option<Registration<S>> {
-        let mut desks = self.lanes.lock_all();
-        let shown = self.reachable(&desks)?;
-        let (lane, desk) = desks.mine();
-        Some(desk.register(lane, shown, true))
+        let mut lanes = self.lanes.lock_all();
+        let published = self.reachable(&lanes)?;
+        let (lane, local) = lanes.mine();
+        Some(local.register(lane, published, true))
     }
 
     /// Where [`Self::open_for_checkpoint`] would register.
     pub fn checkpoint_snapshot(&self) -> Option<Arc<S>> {
-        self.reachable(&self.lanes.lock_all()).map(|shown| shown.state.clone())
+        self.reachable(&self.lanes.lock_all()).map(|published| published.state.clone())
     }
 
-    /// The readers of snapshots up to `checkpointed`, unless that is the newest state; the oldest first.
-    fn holders<'a>(&self, desks: &'a AllLanes<'_, Desk<S>>, checkpointed: TxnId) -> Vec<Taken<'a, S>> {
+    /// The readers that block checkpoints, oldest first.
+    fn blockers<'a>(&self, lanes: &'a AllLanes<'_, LaneReaders<S>>, checkpointed: TxnId) -> Vec<ReaderRef<'a, S>> {
         let newest = self.newest.lock().txn_id;
-        let held_back = |taken: &Taken<'_, S>| taken.txn_id() <= checkpointed && taken.txn_id() < newest;
-        let mut holders: Vec<_> = readers(desks).filter(held_back).collect();
-        holders.sort_unstable_by_key(Taken::order);
-        holders
+        let held_back = |entry: &ReaderRef<'_, S>| entry.txn_id() <= checkpointed && entry.txn_id() < newest;
+        let mut blockers: Vec<_> = readers(lanes).filter(held_back).collect();
+        blockers.sort_unstable_by_key(ReaderRef::order);
+        blockers
     }
 
-    /// Who holds checkpoints back that have come as far as `checkpointed`: a reader of that snapshot or an older one,
-    /// while the newest state is newer. One that is not expired, if there is one.
+    /// A reader that blocks checkpoints: its snapshot is at or below `checkpointed`, and older than the newest state.
+    /// Prefers an unexpired reader.
     pub fn in_the_way(&self, checkpointed: TxnId) -> Option<ReaderInfo> {
-        let desks = self.lanes.lock_all();
-        let holders = self.holders(&desks, checkpointed);
-        holders.iter().find(|taken| taken.is_live()).or(holders.first()).map(Taken::info)
+        let lanes = self.lanes.lock_all();
+        let blockers = self.blockers(&lanes, checkpointed);
+        blockers.iter().find(|entry| entry.is_live()).or(blockers.first()).map(ReaderRef::info)
     }
 
-    /// Expires all who hold checkpoints back that have come as far as `checkpointed`. Returns who they were.
+    /// Expires all readers that block checkpoints, and returns the newly expired readers.
     pub fn expire_in_the_way(&self, checkpointed: TxnId) -> Vec<ReaderInfo> {
-        let desks = self.lanes.lock_all();
-        let holders = self.holders(&desks, checkpointed);
-        let live = holders.iter().filter(|taken| !taken.expired.swap(true, Ordering::AcqRel));
-        live.map(Taken::info).collect()
+        let lanes = self.lanes.lock_all();
+        let blockers = self.blockers(&lanes, checkpointed);
+        let live = blockers.iter().filter(|entry| !entry.expired.swap(true, Ordering::AcqRel));
+        live.map(ReaderRef::info).collect()
     }
 
     /// The oldest reader.
     pub fn oldest(&self) -> Option<ReaderInfo> {
-        let desks = self.lanes.lock_all();
-        readers(&desks).min_by_key(Taken::order).map(|taken| taken.info())
+        let lanes = self.lanes.lock_all();
+        readers(&lanes).min_by_key(ReaderRef::order).map(|entry| entry.info())
     }
 
     /// How many readers are open.

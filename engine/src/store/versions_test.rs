@@ -32,7 +32,7 @@ fn a_snapshot_sees_the_newest_version_not_above_it() {
 }
 
 #[test]
-fn pruning_keeps_what_a_snapshot_or_the_future_needs() {
+fn pruning_keeps_visible_and_staged_versions() {
     // Every set of snapshots over versions 2, 4, 6 with 4 applied and 6 staged.
     for bits in 0_u32..128 {
         let snapshots: Vec<TxnId> = (0..5_u32).filter(|n| bits >> n & 1 == 1).map(|n| TxnId(u64::from(n))).collect();
@@ -56,7 +56,7 @@ fn pruning_keeps_what_a_snapshot_or_the_future_needs() {
 }
 
 #[test]
-fn bytes_go_back_to_nothing() {
+fn dropping_all_versions_frees_all_bytes() {
     let table = VersionTable::default();
     table.push(P, TxnId(1), image(1));
     table.push(P, TxnId(2), Image::Free);
