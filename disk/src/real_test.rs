@@ -1,4 +1,3 @@
-
 use super::*;
 
 /// Uses the errors that file systems without holes return.

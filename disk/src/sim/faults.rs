@@ -37,8 +37,6 @@ pub enum Call {
     Sync,
     /// `sync_dir`.
     SyncDirectory,
-    /// `open`, and what `sync_dir` begins with.
-    Open,
 }
 
 impl Fault {
@@ -48,7 +46,7 @@ impl Fault {
             Self::FailWrite | Self::NoSpace => matches!(call, Call::Write | Call::Change),
             Self::FailSync => call == Call::Sync,
             Self::FailSyncDirectory => call == Call::SyncDirectory,
-            Self::TooManyOpen => call == Call::Open,
+            Self::TooManyOpen => false,
             Self::LostWrite | Self::MisdirectedWrite(_) => call == Call::Write,
         }
     }
@@ -57,7 +55,8 @@ impl Fault {
 /// A fault and its trigger. By default it fires once, at the next matching call on any file.
 #[derive(Clone, Debug)]
 pub struct Trouble {
-    fault: Fault,
+    /// `None` means `EMFILE` on open. It has no variant, because released programs match on [`Fault`] exhaustively.
+    fault: Option<Fault>,
     place: Option<OsString>,
     after: u64,
     times: u64,
@@ -68,7 +67,13 @@ impl Trouble {
     /// Fires `fault` at the next call that it applies to.
     #[must_use]
     pub fn new(fault: Fault) -> Self {
-        Self { fault, place: None, after: 0, times: 1, one_in: 1 }
+        Self { fault: (fault != Fault::TooManyOpen).then_some(fault), ..Self::too_many_open_files() }
+    }
+
+    /// Fails the next `open`, or the open at the start of `sync_dir`, with `EMFILE`.
+    #[must_use]
+    pub fn too_many_open_files() -> Self {
+        Self { fault: None, place: None, after: 0, times: 1, one_in: 1 }
     }
 
     /// Matches only paths with this component: `data`, `journal`, `node.meta`, `vote`, ...
@@ -99,24 +104,18 @@ impl Trouble {
         Self { one_in: calls, ..self }
     }
 
-    fn is_at(&self, path: &Path) -> bool {
-        self.place.as_ref().is_none_or(|part| path.iter().any(|found| found == part))
-    }
-
-    /// Counts a call, and returns the fault if it fires.
-    fn fires(&mut self, call: Call, path: &Path, random: &mut SplitMix) -> Option<Fault> {
-        if self.times == 0 || !self.fault.applies_to(call) || !self.is_at(path) {
-            return None;
+    /// Counts a call of the matching kind. Returns whether the fault fires.
+    fn fires(&mut self, path: &Path, random: &mut SplitMix) -> bool {
+        if self.times == 0 || self.place.as_ref().is_some_and(|part| path.iter().all(|found| found != part)) {
+            return false;
         }
         if self.after > 0 {
             self.after -= 1;
-            return None;
+            return false;
         }
-        if self.one_in > 1 && !random.draw().is_multiple_of(self.one_in) {
-            return None;
-        }
-        self.times -= 1;
-        Some(self.fault)
+        let fires = self.one_in == 1 || random.draw().is_multiple_of(self.one_in);
+        self.times -= u64::from(fires);
+        fires
     }
 }
 
@@ -143,11 +142,16 @@ impl FaultPlan {
 
     /// The fault to inject into this call, if any.
     pub fn fire(&mut self, call: Call, path: &Path) -> Option<Fault> {
-        let random = &mut self.random;
-        let fault = self.planned.iter_mut().find_map(|trouble| trouble.fires(call, path, random))?;
+        self.fire_first(path, |fault| fault.is_some_and(|fault| fault.applies_to(call)))?.fault
+    }
+
+    /// Fires the first planned fault that `applies` and is due.
+    pub fn fire_first(&mut self, path: &Path, applies: impl Fn(Option<Fault>) -> bool) -> Option<&Trouble> {
         self.planned.retain(|trouble| trouble.times > 0);
+        let fires = |trouble: &mut Trouble| applies(trouble.fault) && trouble.fires(path, &mut self.random);
+        let index = self.planned.iter_mut().position(fires)?;
         self.fired += 1;
-        Some(fault)
+        self.planned.get(index)
     }
 
     pub fn blocks(&self, call: Call, path: &Path) -> bool {

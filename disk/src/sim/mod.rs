@@ -25,7 +25,7 @@
 //! | --- | --- |
 //! | `EIO` | [`Fault`] and [`SimDisk::plan`]: by file, call count or probability |
 //! | `ENOSPC` | [`Fault::NoSpace`] for one call, [`SimDisk::set_space_limit`] for the whole disk |
-//! | `EMFILE` | [`Fault::TooManyOpen`] |
+//! | `EMFILE` | [`Trouble::too_many_open_files`] |
 //! | short reads and writes | [`SimDisk::set_short_io`] |
 //! | bit rot | [`SimDisk::flip_bit`] |
 //! | lost and misdirected writes | [`Fault::LostWrite`], [`Fault::MisdirectedWrite`] |
@@ -259,7 +259,7 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        let mut state = self.shared.enter(Call::Open, path);
+        let mut state = self.shared.state.lock();
         state.fire_open(path, "open")?;
         let inode = state.open(path, mode)?;
         let writable = mode != OpenMode::Read;

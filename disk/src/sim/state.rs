@@ -181,7 +181,7 @@ impl SimState {
 
     /// Fails with `EMFILE` if that fault is planned for this call.
     pub fn fire_open(&mut self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
-        let fails = self.faults.fire(Call::Open, path).is_some();
+        let fails = self.faults.fire_first(path, |fault| fault.is_none()).is_some();
         if fails { Err(StorageError::io(path, 0, operation, &rustix::io::Errno::MFILE.into())) } else { Ok(()) }
     }
 

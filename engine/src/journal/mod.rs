@@ -158,14 +158,6 @@ pub use state::{Done, InOrder, JournalStats};
 pub use survey::{FrameInfo, SegmentInfo, SpareInfo, Survey, frame_hash, frames, inspect, survey};
 pub use walk::JournalDamage;
 
-#[doc(hidden)]
-#[deprecated(note = "use `LogEnd`")]
-pub type LogStart = LogEnd;
-
-#[doc(hidden)]
-#[deprecated(note = "use `JournalDamage`")]
-pub type Damage = JournalDamage;
-
 /// Which threads do the journal's work.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
@@ -205,6 +197,14 @@ impl Default for JournalOptions {
         }
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `LogEnd`")]
+pub type LogStart = LogEnd;
+
+#[doc(hidden)]
+#[deprecated(note = "use `JournalDamage`")]
+pub type Damage = JournalDamage;
 
 #[doc(hidden)]
 #[deprecated(note = "use `journal::format`")]

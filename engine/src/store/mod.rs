@@ -35,7 +35,7 @@
 //! | 150 % | blocking readers expire |
 //!
 //! A reader *blocks* checkpoints if its snapshot is the finished checkpoint and the applied state is newer. Any other
-//! reader lets the next checkpoint advance to its snapshot. So slow checkpoints stall writers and spare readers, while
+//! reader lets the next checkpoint advance to its snapshot. So slow checkpoints stall writers but not readers, while
 //! a slow reader expires instead of stalling writers. An expired reader may still hold slices of the map. Until it is
 //! dropped, writers wait and eventually fail.
 //!
