@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::journal::format::{FrameKind, Payload};
 use bytes::Bytes;
