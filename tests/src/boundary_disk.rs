@@ -1,5 +1,4 @@
-//! A door that calls a hook before every operation that changes something: one place for each point at which the power
-//! can go.
+//! A disk wrapper that calls a hook before every change, that is, at every point where a power cut matters.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -8,18 +7,18 @@ use std::sync::Arc;
 use calamus_engine::env::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode};
 use calamus_engine::error::StorageError;
 
-/// What is about to be done to which file or directory: `create`, `write`, `extend` (a write past the end), `sync`, `grow`,
-/// `shrink`, `punch`, `rename`, `remove`, and the same of directories.
+/// Receives the path and the name of the next operation: `create`, `write`, `extend` (a write past the end), `sync`,
+/// `grow`, `shrink`, `punch`, `rename`, `remove`, `create directory`, `remove directory` or `sync directory`.
 pub type Hook = Arc<dyn Fn(&'static str, &Path) + Send + Sync>;
 
-/// Calls the hook, then passes on.
+/// Calls the hook, then forwards the operation.
 pub struct BoundaryDisk {
     inner: Arc<dyn Disk>,
     hook: Hook,
 }
 
 impl BoundaryDisk {
-    /// Wraps a door.
+    /// Wraps a disk.
     #[must_use]
     pub fn new(inner: Arc<dyn Disk>, hook: Hook) -> Self {
         Self { inner, hook }

@@ -1,12 +1,12 @@
-//! What reading may say of pages that are not what was written.
+//! The errors that a read of damaged pages may return.
 
 use calamus_engine::btree::ReadError;
 use calamus_engine::error::StorageError;
 
-/// What was read; `None` if it is said to be damaged.
+/// Returns the value, or `None` if the read reported damage.
 ///
 /// # Panics
-/// When it says anything else.
+/// On any other error.
 pub fn only_damage<T>(result: Result<T, ReadError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),

@@ -1,9 +1,9 @@
-//! Segments that are not what was written: bytes changed, moved and missing, and blocks, headers and groups of frames that
-//! were forged, with sums and chain values that fit.
+//! Damages journal segments by changing, moving and removing bytes. Also forges blocks, headers and groups with valid
+//! checksums and chain values.
 //!
-//! Whatever stands there: walking it ends, the walk that only looks and the opening one agree, and a journal that opens
-//! takes a frame and has it after the next opening. If nothing was forged, each frame that is read is one that was
-//! written, and a database that opens is in a state that it was in.
+//! For any input, scanning terminates, and the read-only scan agrees with the scan that opens the journal. A journal
+//! that opens accepts a frame and keeps it. Without forgery, every frame read was once written, and a database that
+//! opens is in one of its earlier states.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -20,19 +20,19 @@ use calamus_engine::journal::segment::SegmentHeader;
 use calamus_engine::journal::{CHAIN_START, Journal, LogEnd, frames};
 use calamus_engine::offline::check_directory;
 
-use crate::sound::{DIRECTORY, SEGMENT_BYTES, Sound, door, journal_path, options, read_file, write_file};
+use crate::sound::{DIRECTORY, SEGMENT_BYTES, Sound, journal_path, options, read_file, shared, write_file};
 
 const UNIT_BYTES: usize = GROUP_BLOCK_BYTES;
 /// The longest payload of a forged frame, in bytes.
 const MAX_FORGED_BYTES: usize = 20_000;
 
-/// An input.
+/// The fuzzer's input.
 #[derive(Arbitrary, Debug)]
 pub struct Input {
     edits: Vec<Edit>,
 }
 
-/// A change to a segment; numbers are taken modulo what there is.
+/// A change to a segment. Indexes wrap around.
 #[derive(Arbitrary, Debug)]
 enum Edit {
     Bytes {
@@ -40,7 +40,7 @@ enum Edit {
         at: u16,
         bytes: Vec<u8>,
     },
-    /// Bits of what stands at a block or a frame.
+    /// Flips bits near the start of a block or a frame.
     Near {
         place: u8,
         at: u8,
@@ -80,7 +80,7 @@ impl Edit {
     }
 }
 
-/// A segment's header, with each number moved by this much.
+/// Offsets to add to the fields of a segment header.
 #[derive(Arbitrary, Debug)]
 struct ForgedHeader {
     segment: u8,
@@ -91,7 +91,7 @@ struct ForgedHeader {
     start: Option<(i8, i64, u8)>,
 }
 
-/// A block as one that was written, or stood elsewhere, with each number moved by this much.
+/// A copy of an existing block, optionally moved, with offsets added to its fields.
 #[derive(Arbitrary, Debug)]
 struct ForgedBlock {
     like: u8,
@@ -106,24 +106,24 @@ struct ForgedBlock {
     chain: Option<u32>,
 }
 
-/// A frame with a chain value that fits.
+/// A frame with a valid chain value.
 #[derive(Arbitrary, Debug)]
 struct ForgedFrame {
     kind: u8,
     term: i8,
     index: i8,
     commit: Option<u64>,
-    /// The payload of a frame that was written, with this byte changed; or one of these many bytes.
+    /// Copies the payload of an existing frame and changes one byte. With `None`, the payload has length `bytes`.
     like: Option<(u8, u16, u8)>,
     bytes: u16,
 }
 
-/// The sound journal.
+/// The undamaged journal.
 struct Segments {
     names: Vec<PathBuf>,
     bytes: Vec<Vec<u8>>,
     frames: Vec<Frame>,
-    /// Where blocks and frames stand: segment and offset.
+    /// The segment and the offset of each block and each frame.
     blocks: Vec<(usize, usize)>,
     frame_places: Vec<(usize, usize)>,
 }
@@ -150,7 +150,7 @@ impl Segments {
                 }
             }
             let frames =
-                frames(door(&disk), &journal_path()).expect("it is sound").map(|found| found.expect("sound").0);
+                frames(shared(&disk), &journal_path()).expect("undamaged").map(|found| found.expect("undamaged").0);
             Self { frames: frames.collect(), names, bytes, blocks, frame_places }
         })
     }
@@ -161,7 +161,7 @@ fn position(segment: usize, offset: usize) -> JournalPosition {
     JournalPosition((segment as u64 + 1) * SEGMENT_BYTES + offset as u64)
 }
 
-/// Segments that are being changed; one that is removed is `None`.
+/// The edited segments; `None` for a removed one.
 struct Changed {
     sound: &'static Segments,
     bytes: Vec<Option<Vec<u8>>>,
@@ -170,9 +170,9 @@ struct Changed {
 impl Changed {
     fn put(&mut self, segment: usize, at: usize, bytes: &[u8]) {
         let Some(content) = &mut self.bytes[segment] else { return };
-        let room = content.len().saturating_sub(at).min(bytes.len());
-        if room > 0 {
-            content[at..at + room].copy_from_slice(&bytes[..room]);
+        let length = content.len().saturating_sub(at).min(bytes.len());
+        if length > 0 {
+            content[at..at + length].copy_from_slice(&bytes[..length]);
         }
     }
 
@@ -192,7 +192,7 @@ impl Changed {
             Edit::Near { place, at, flip } => {
                 let places = self.sound.blocks.iter().chain(&self.sound.frame_places);
                 let all = self.sound.blocks.len() + self.sound.frame_places.len();
-                let (segment, offset) = *places.cycle().nth(usize::from(*place) % all).expect("there are some");
+                let (segment, offset) = *places.cycle().nth(usize::from(*place) % all).unwrap();
                 let at = offset + usize::from(*at);
                 if let Some(byte) = self.bytes[segment].as_mut().and_then(|content| content.get_mut(at)) {
                     *byte ^= flip;
@@ -242,7 +242,8 @@ impl Changed {
     fn forged_block(&self, forged: &ForgedBlock) -> (usize, usize, GroupBlock) {
         let like = self.sound.blocks[usize::from(forged.like) % self.sound.blocks.len()];
         let (segment, offset) = forged.at.map_or(like, |at| self.place(at));
-        let old = GroupBlock::decode(&self.sound.bytes[like.0][like.1..], position(like.0, like.1)).expect("it is one");
+        let old =
+            GroupBlock::decode(&self.sound.bytes[like.0][like.1..], position(like.0, like.1)).expect("a valid block");
         let units = (old.end.0 - old.position.0) / UNIT_BYTES as u64;
         let units = units.saturating_add_signed(forged.units.into());
         let here = position(segment, offset);
@@ -265,7 +266,7 @@ impl Changed {
         (segment, offset, block)
     }
 
-    /// A group that fits in every way but for what was asked for.
+    /// Writes a group that is valid except for the requested changes.
     fn forge_group(&mut self, forged: &ForgedBlock, frames: &[ForgedFrame]) {
         let (segment, offset, mut block) = self.forged_block(forged);
         let known = &self.sound.frames;
@@ -324,7 +325,7 @@ pub fn run(input: &Input) {
         match after {
             Some(after) if after == before => {}
             Some(after) => write_file(&disk, name, after),
-            None => disk.remove_file(name).expect("it is there"),
+            None => disk.remove_file(name).unwrap(),
         }
     }
     let forged = input.edits.iter().any(Edit::is_forged);
@@ -332,10 +333,10 @@ pub fn run(input: &Input) {
     open_database(&disk, forged);
 }
 
-/// All frames, and whether they end in damage; `None` if the first segment says nothing.
-fn look(disk: &SimDisk) -> Option<(Vec<Frame>, bool)> {
+/// Returns all frames, and whether damage ended the scan. `None` if the scan cannot start.
+fn scan_frames(disk: &SimDisk) -> Option<(Vec<Frame>, bool)> {
     let mut found = Vec::new();
-    for frame in frames(door(disk), &journal_path()).ok()? {
+    for frame in frames(shared(disk), &journal_path()).ok()? {
         match frame {
             Ok((frame, _)) => found.push(frame),
             Err(StorageError::Corrupted { .. }) => return Some((found, true)),
@@ -357,10 +358,10 @@ fn read_all(journal: &Journal) -> Vec<Frame> {
 }
 
 fn open_journal(disk: &SimDisk, forged: bool) {
-    let looked = look(disk);
-    let opened = Journal::open(door(disk), &journal_path(), options().journal);
-    let Some((found, damaged)) = looked else {
-        assert!(opened.is_err(), "what could not be looked at was opened");
+    let scanned = scan_frames(disk);
+    let opened = Journal::open(shared(disk), &journal_path(), options().journal);
+    let Some((found, damaged)) = scanned else {
+        assert!(opened.is_err(), "a journal opens although it cannot be scanned");
         return;
     };
     let Ok((journal, scan)) = opened else { return };
@@ -380,20 +381,20 @@ fn open_journal(disk: &SimDisk, forged: bool) {
     let payload = Payload::new(Bytes::from_static(b"one more"));
     let frame = Frame::encode(FrameKind::Blank, log_id, None, scan.last.chain, payload);
     let appended = journal.append(vec![frame.clone()], Box::new(|done| assert!(done.is_ok(), "the disk is sound")));
-    appended.expect("it was opened for this");
+    appended.expect("the journal is open");
     drop(journal);
-    let (journal, scan) = Journal::open(door(disk), &journal_path(), options().journal).expect("it opened before");
-    assert_eq!((scan.damage, scan.last.previous), (None, Some(log_id)), "what was appended is there");
+    let (journal, scan) = Journal::open(shared(disk), &journal_path(), options().journal).expect("it opened before");
+    assert_eq!((scan.damage, scan.last.previous), (None, Some(log_id)), "the appended frame survives");
     assert!(read_all(&journal).last() == Some(&frame));
 }
 
 fn open_database(disk: &SimDisk, forged: bool) {
-    let Ok(database) = Database::open_with(door(disk), Path::new(DIRECTORY), options()) else { return };
+    let Ok(database) = Database::open_with(shared(disk), Path::new(DIRECTORY), options()) else { return };
     let applied = database.engine().applied();
     if !forged {
-        let index = applied.log_id.expect("the checkpoint is behind an entry").index;
-        let known = Sound::get().digests.get(usize::try_from(index.0).expect("few"));
-        assert_eq!(known, Some(&applied.digest), "a state that never was");
+        let index = applied.log_id.expect("the log is not empty").index;
+        let known = Sound::get().digests.get(usize::try_from(index.0).unwrap());
+        assert_eq!(known, Some(&applied.digest), "the database never had this state");
     }
     let written = database.write(|batch| batch.put("small", b"key", b"value").map(drop));
     let checkpoint = database.engine().checkpoint();
@@ -402,7 +403,7 @@ fn open_database(disk: &SimDisk, forged: bool) {
         return;
     }
     assert!(written.is_ok() && checkpoint.is_ok(), "{written:?}, {checkpoint:?}");
-    let report = check_directory(&door(disk), Path::new(DIRECTORY), &mut |_| ()).expect("it was open a moment ago");
+    let report = check_directory(&shared(disk), Path::new(DIRECTORY), &mut |_| ()).expect("it was open a moment ago");
     assert!(report.is_clean(), "{report:?}");
 }
 
@@ -411,14 +412,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sound_journal_is_sound() {
+    fn the_undamaged_journal_passes() {
         let sound = Segments::sound();
         assert!(sound.names.len() >= 3 && sound.blocks.len() > sound.names.len(), "several segments, with groups");
         assert_eq!(sound.frames.len(), Sound::get().digests.len());
         run(&Input { edits: Vec::new() });
     }
 
-    /// Forged groups get as far as they should: through the walk.
+    /// Forged groups must pass the scan, or the fuzzer would never reach the code after it.
     #[test]
     fn a_forged_group_is_read() {
         let sound = Segments::sound();
@@ -447,7 +448,7 @@ mod tests {
         for (name, bytes) in sound.names.iter().zip(&changed.bytes) {
             write_file(&disk, name, bytes.as_ref().unwrap());
         }
-        let (found, damaged) = look(&disk).unwrap();
+        let (found, damaged) = scan_frames(&disk).unwrap();
         assert!(!damaged && found.last().unwrap().kind() == FrameKind::Membership);
         open_journal(&disk.crash(CrashChoice::KeepAll), true);
         open_database(&disk, true);

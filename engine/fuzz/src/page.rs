@@ -1,8 +1,10 @@
-//! Pages that are not what was written: superblock, bitmaps, leaves, branches, overflow pages.
+//! Damages pages: the superblock, bitmaps, leaves, branches and overflow pages.
 //!
-//! With sums that fit again, the pages are read by all that reads pages: it may say anything, but it ends, and reports
-//! nothing but damage. (What changes trees takes them for sound, as pages are that were verified.) Without, they are a
-//! data file, and the engine opens it: each page is verified at its first touch, so every answer is right or an error.
+//! If the input recomputes the checksums, every read path runs on the pages. It may return wrong data, but must
+//! terminate and report no error other than damage. Write paths are excluded, because they trust verified pages.
+//!
+//! Otherwise the engine opens the pages as its data file. It verifies each page on first access, so every read must be
+//! correct or fail.
 
 use std::sync::Arc;
 
@@ -17,25 +19,24 @@ use calamus_engine::verify::check_pages;
 use calamus_engine::{Database, Keys, ReadTxn, ValuesCursor};
 
 use crate::damage::only_damage;
-use crate::sound::{Sound, data_path, door, options, write_file};
+use crate::sound::{Sound, data_path, options, shared, write_file};
 
-/// What the superblock may say of the file's length here, in pages: a check looks at each of them.
+/// The whole-file check visits every page, so it is skipped above this page count.
 const MAX_PAGE_COUNT: u32 = 1 << 12;
-/// How many steps a cursor makes at most.
+/// The most steps that a cursor takes.
 const MAX_STEPS: usize = 300;
 
-/// An input.
+/// The fuzzer's input.
 #[derive(Arbitrary, Debug)]
 pub struct Input {
-    /// What is changed.
     edits: Vec<Edit>,
-    /// Whether the changed pages get checksums that fit.
+    /// Whether to recompute the checksums of the changed pages.
     resealed: bool,
     /// Keys that are looked up.
     keys: Vec<Vec<u8>>,
 }
 
-/// A change to a page; numbers are taken modulo what there is.
+/// A change to a page. Indexes wrap around.
 #[derive(Arbitrary, Debug)]
 enum Edit {
     Bytes {
@@ -48,7 +49,7 @@ enum Edit {
         at: u16,
         to: u8,
     },
-    /// Kind and flags, and what a tree page says of itself.
+    /// The kind, the flags, and the header fields of a tree page.
     Header {
         page: u8,
         kind: u8,
@@ -126,12 +127,12 @@ pub fn run(input: &Input) {
     }
 }
 
-/// Where a slot of a tree page begins: an offset of two bytes and the head of a key.
+/// The offset of a slot in a tree page. A slot holds a two-byte offset and a key prefix.
 fn slot_start(slot: u8) -> usize {
     PAGE_HEADER_BYTES + 6 * usize::from(slot)
 }
 
-/// Changes a page, and says which.
+/// Applies an edit, and returns the number of the changed page.
 fn apply(edit: &Edit, pages: &mut [Arc<Page>]) -> usize {
     let count = pages.len();
     let place = |page: u8| usize::from(page) % count;
@@ -190,7 +191,7 @@ fn put(pages: &mut [Arc<Page>], page: usize, at: usize, bytes: &[u8]) -> usize {
     page
 }
 
-/// The trees that there are: those of the sound state, and what the pages say now.
+/// The states of all trees, before and after the edits.
 fn trees(pages: &Pages) -> Vec<TreeState> {
     let sound = Sound::get();
     let before = Pages { pages: sound.pages.clone() };
@@ -217,7 +218,7 @@ fn read_value(value: Value<'_>) {
         let Some(chunk) = only_damage(chunk) else { return };
         length += chunk.len();
     }
-    assert_eq!(length, value.len(), "a value is as long as it says");
+    assert_eq!(length, value.len(), "the chunks add up to the value's length");
     only_damage(value.load());
 }
 
@@ -244,7 +245,7 @@ fn read_all(pages: &Pages, keys: &[Vec<u8>]) {
     }
 }
 
-/// A multi-value tree: the values of some keys, and of all.
+/// Reads a multi-value tree by the given keys, then scans it.
 fn read_many(pages: &Pages, tree: TreeState, keys: &[Vec<u8>]) {
     for key in keys {
         only_damage(btree::multi::contains(pages, &tree, b"tree", key));
@@ -264,39 +265,39 @@ fn read_many(pages: &Pages, tree: TreeState, keys: &[Vec<u8>]) {
 fn walk_values(values: Result<ValuesCursor<'_, Pages>, ReadError>, from: &[u8]) {
     let Some(mut values) = only_damage(values) else { return };
     for forward in [true, false] {
-        let mut there = if forward { values.seek(from) } else { values.seek_back(from) };
+        let mut on_entry = if forward { values.seek(from) } else { values.seek_back(from) };
         for _ in 0..MAX_STEPS {
-            if only_damage(there) != Some(true) {
+            if only_damage(on_entry) != Some(true) {
                 break;
             }
             assert!(!values.value().is_empty() && values.is_at_value());
-            there = if forward { values.next() } else { values.previous() };
+            on_entry = if forward { values.next() } else { values.previous() };
         }
     }
 }
 
-/// From a key on, forward and back.
+/// Scans forwards and backwards from a key.
 fn walk(pages: &Pages, tree: TreeState, key: &[u8]) {
     let mut cursor = Cursor::new(pages, tree);
     for forward in [true, false] {
-        let mut there = if forward { cursor.seek(key) } else { cursor.seek_back(key) };
+        let mut on_entry = if forward { cursor.seek(key) } else { cursor.seek_back(key) };
         for _ in 0..MAX_STEPS {
-            if only_damage(there) != Some(true) {
+            if only_damage(on_entry) != Some(true) {
                 break;
             }
             let _ = (cursor.key().len(), cursor.version());
             read_value(cursor.value());
-            there = if forward { cursor.next() } else { cursor.previous() };
+            on_entry = if forward { cursor.next() } else { cursor.previous() };
         }
     }
 }
 
-/// The engine over these pages as its data file.
+/// Opens the engine with these pages as its data file, and compares all reads.
 fn serve(sound: &Sound, pages: &Pages) {
     let disk = sound.disk();
     let bytes: Vec<u8> = pages.pages.iter().flat_map(|page| *page.bytes()).collect();
     write_file(&disk, &data_path(), &bytes);
-    let Ok(database) = Database::open_with(door(&disk), crate::sound::DIRECTORY.as_ref(), options()) else { return };
+    let Ok(database) = Database::open_with(shared(&disk), crate::sound::DIRECTORY.as_ref(), options()) else { return };
     let snapshot = database.read();
     serve_many(sound, &snapshot);
     for (tree, entries) in &sound.contents.plain {
@@ -309,17 +310,17 @@ fn serve(sound: &Sound, pages: &Pages) {
         }
         let Some(Some(mut cursor)) = only_damage(snapshot.cursor(tree)) else { continue };
         let mut expected = entries.iter();
-        while let Some(there) = only_damage(cursor.next()) {
-            let entry = there.then(|| cursor.key().to_vec());
+        while let Some(on_entry) = only_damage(cursor.next()) {
+            let entry = on_entry.then(|| cursor.key().to_vec());
             assert_eq!(entry.as_ref(), expected.next().map(|(key, _)| key), "walking over {tree}");
-            if !there {
+            if !on_entry {
                 break;
             }
         }
     }
 }
 
-/// Values are right, or an error.
+/// Every read of a multi-value tree must be correct or fail.
 fn serve_many(sound: &Sound, snapshot: &ReadTxn) {
     for (tree, entries) in &sound.contents.many {
         for (key, expected) in entries {
@@ -332,10 +333,10 @@ fn serve_many(sound: &Sound, snapshot: &ReadTxn) {
             }
             let Some(mut values) = only_damage(snapshot.values(tree, key)) else { continue };
             let mut expected = expected.iter();
-            while let Some(there) = only_damage(values.next()) {
-                let value = there.then(|| values.value().to_vec());
+            while let Some(on_entry) = only_damage(values.next()) {
+                let value = on_entry.then(|| values.value().to_vec());
                 assert_eq!(value.as_ref(), expected.next(), "walking over {key:?} of {tree}");
-                if !there {
+                if !on_entry {
                     break;
                 }
             }
@@ -348,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sound_pages_are_sound() {
+    fn the_undamaged_pages_pass() {
         let report = check_pages(&Pages { pages: Sound::get().pages.clone() }, &mut |_| ()).unwrap();
         assert!(report.is_clean(), "{:?}", report.problems);
         for resealed in [false, true] {
@@ -356,7 +357,7 @@ mod tests {
         }
     }
 
-    /// A byte of each page by itself, with a sum that does not fit: what is not served is said to be damaged.
+    /// Changes one byte of each page in turn, without recomputing the checksum.
     #[test]
     fn a_changed_byte_is_damage() {
         for page in 0..Sound::get().pages.len() as u8 {
@@ -367,7 +368,7 @@ mod tests {
         }
     }
 
-    /// Would wrong answers be seen? A page whose checksum fits its wrong content is served.
+    /// Tests the test: the engine serves a wrong page with a valid checksum, and the comparison must notice.
     #[test]
     #[should_panic(expected = "another value")]
     fn a_wrong_answer_is_found() {

@@ -1,9 +1,7 @@
-//! Records that no leader of ours made: bytes changed in a record, and records put together anew whose checksums and
-//! digest fit, so that only their sense is wrong.
+//! Applies invalid records: records with changed bytes, and forged ones with valid checksums and digest.
 //!
-//! A record is refused, or void, or applied. Whatever was applied can be read, checked and checkpointed, and found again
-//! after the next opening: it may say that it is damaged, and never panics. An error of `apply` stops a node; nothing of
-//! the record is visible then.
+//! A record is rejected, void or applied. After an applied record, reading, checking, a checkpoint and reopening may
+//! report damage but must not panic. No part of a rejected record may be visible.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -22,17 +20,17 @@ use calamus_engine::verify::check_pages;
 use calamus_engine::{Applied, Batch, Database, Engine, ReadTxn};
 
 use crate::damage::only_damage;
-use crate::sound::{DIRECTORY, Sound, door, options};
+use crate::sound::{DIRECTORY, Sound, options, shared};
 
-/// What the superblock may say of the file's length here, in pages: a check looks at each of them.
+/// The whole-file check visits every page, so it is skipped above this page count.
 const MAX_PAGE_COUNT: u32 = 1 << 12;
-/// How many steps a cursor makes at most.
+/// The most steps that a cursor takes.
 const MAX_STEPS: usize = 300;
 
-/// An input.
+/// The fuzzer's input.
 #[derive(Arbitrary, Debug)]
 pub struct Input {
-    /// Which sound record it is made of.
+    /// The index of the valid record to start from.
     like: u8,
     change: Change,
 }
@@ -44,7 +42,7 @@ enum Change {
     Forged(Vec<Edit>),
 }
 
-/// A change to a record that gets sums that fit; numbers of pages of the record are taken modulo how many there are.
+/// A change after which checksums and digest are recomputed. `nth` wraps around.
 #[derive(Arbitrary, Debug)]
 enum Edit {
     Page { nth: u8, at: u16, bytes: Vec<u8> },
@@ -63,7 +61,7 @@ enum Edit {
 /// Runs an input.
 pub fn run(input: &Input) {
     let disk = Sound::get().disk();
-    let database = Database::open_with(door(&disk), Path::new(DIRECTORY), options()).expect("it is sound");
+    let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).expect("undamaged");
     let engine = database.engine();
     let like = &records()[usize::from(input.like) % records().len()];
     let bytes = match &input.change {
@@ -91,45 +89,47 @@ pub fn run(input: &Input) {
         reopen(database, &disk, last_txn);
     } else {
         assert_eq!((engine.applied().txn_id, engine.applied().digest), (before.txn_id, before.digest));
-        assert_eq!(crate::sound::contents(&engine.read()), Sound::get().contents, "a refused record shows");
+        assert_eq!(crate::sound::contents(&engine.read()), Sound::get().contents, "a rejected record is visible");
     }
 }
 
-/// Appends and applies a record; `None` if it was refused.
+/// Appends and applies a record; `None` if it was rejected.
 fn apply(engine: &Engine, bytes: &[u8]) -> Option<Applied> {
     let last = engine.log_state().last.expect("the sound log is not empty");
     let log_id = LogId { term: last.term, index: LogIndex(last.index.0 + 1) };
     let payload = Payload::new(Bytes::copy_from_slice(bytes));
     let frame = Frame::encode(FrameKind::Record, log_id, Some(last.index), engine.last_chain(), payload);
     let appended = engine.append(vec![frame.clone()], Box::new(|done| assert!(done.is_ok(), "the disk is sound")));
-    // One that does not fit a segment stays out.
+    // The journal rejects a frame that does not fit a segment.
     appended.ok()?;
     engine.apply(&frame).ok()
 }
 
-/// Records of the kinds that there are, all of them made on the sound state.
+/// Valid records of all kinds. Each builds on the undamaged state.
 fn records() -> &'static [Bytes] {
     static RECORDS: OnceLock<Vec<Bytes>> = OnceLock::new();
     RECORDS.get_or_init(|| {
         let disk = Sound::get().disk();
-        let database = Database::open_with(door(&disk), Path::new(DIRECTORY), options()).expect("it is sound");
-        let make = |work: &dyn Fn(&mut Batch) -> Result<(), BatchError>| {
+        let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).expect("undamaged");
+        let record_of = |work: &dyn Fn(&mut Batch) -> Result<(), BatchError>| {
             let mut batch = database.engine().begin_batch().expect("memory is free");
             batch.begin_txn();
-            work(&mut batch).expect("it can be done");
+            work(&mut batch).expect("the transaction is valid");
             batch.commit_txn();
             let payload = batch.seal(1 << 52).expect("it fits").expect("it changed something").payload;
             database.engine().drop_staged();
             payload.bytes().clone()
         };
         vec![
-            make(&|batch| batch.put("small", b"key 00007", b"another").map(drop)),
-            make(&|batch| batch.put("large", &[9], &[1; 20_000]).map(drop)),
-            make(&|batch| batch.drop_tree("large").map(drop)),
-            make(&|batch| batch.add("many", b"tree", b"another").map(drop)),
-            make(&|batch| batch.delete("many", b"page").map(drop)),
-            make(&|batch| batch.delete_range("long", std::ops::Bound::Unbounded, std::ops::Bound::Unbounded).map(drop)),
-            make(&|batch| {
+            record_of(&|batch| batch.put("small", b"key 00007", b"another").map(drop)),
+            record_of(&|batch| batch.put("large", &[9], &[1; 20_000]).map(drop)),
+            record_of(&|batch| batch.drop_tree("large").map(drop)),
+            record_of(&|batch| batch.add("many", b"tree", b"another").map(drop)),
+            record_of(&|batch| batch.delete("many", b"page").map(drop)),
+            record_of(&|batch| {
+                batch.delete_range("long", std::ops::Bound::Unbounded, std::ops::Bound::Unbounded).map(drop)
+            }),
+            record_of(&|batch| {
                 batch.create_tree("new")?;
                 batch.rename_tree("small", "renamed")?;
                 (0..60_u8).try_for_each(|key| batch.put("new", &[key], &[key; 200]).map(drop))
@@ -138,10 +138,10 @@ fn records() -> &'static [Bytes] {
     })
 }
 
-/// A record in parts.
+/// A decoded record that can be edited.
 struct Forged {
     record: Record,
-    /// Pages, whole, and whether they go as full images or as diffs.
+    /// The complete pages. The flag selects a full image rather than a diff.
     pages: Vec<(PageNumber, Box<Page>, bool)>,
     /// Names and operations.
     tail: Vec<u8>,
@@ -151,7 +151,7 @@ struct Forged {
 
 impl Forged {
     fn of(state: &ReadTxn, bytes: &Bytes) -> Self {
-        let record = Record::decode(bytes).expect("it is sound");
+        let record = Record::decode(bytes).expect("undamaged");
         let mut pages: Vec<(PageNumber, Box<Page>, bool)> = Vec::new();
         for (number, start) in &record.full {
             pages.push((
@@ -161,7 +161,7 @@ impl Forged {
             ));
         }
         for diff in &record.diffs {
-            let mut page = Box::new((*state.page(diff.page).expect("it is sound")).clone());
+            let mut page = Box::new((*state.page(diff.page).expect("undamaged")).clone());
             for (offset, place) in &diff.ranges {
                 page.bytes_mut()[*offset..offset + place.len()].copy_from_slice(&bytes[place.clone()]);
             }
@@ -236,7 +236,7 @@ impl Forged {
         }
     }
 
-    /// The record's bytes, every sum fitting.
+    /// Encodes the record with valid checksums and digest.
     fn encode(mut self, state: &ReadTxn) -> Vec<u8> {
         self.pages.sort_by_key(|(number, ..)| *number);
         let mut digest = state.view().applied.digest;
@@ -287,7 +287,7 @@ impl Forged {
     }
 }
 
-/// The checksum of a page as it is now; 0 of one beyond the end.
+/// The current checksum of a page; 0 beyond the end of the file.
 fn checksum_of(state: &ReadTxn, number: PageNumber) -> u64 {
     if number.0 >= state.view().superblock.page_count {
         return 0;
@@ -331,15 +331,15 @@ fn read_many(snapshot: &ReadTxn, name: &str) {
     }
 }
 
-/// A checkpoint, and another opening: they may fail, and then they say why.
+/// Runs a checkpoint and reopens. If the checkpoint succeeds, reopening must succeed too.
 fn reopen(database: Database, disk: &SimDisk, txn_id: TxnId) {
     let checkpoint = database.engine().checkpoint();
     drop(database);
-    let opened = Database::open_with(door(disk), Path::new(DIRECTORY), options());
+    let opened = Database::open_with(shared(disk), Path::new(DIRECTORY), options());
     match (checkpoint, opened) {
         (Ok(_), Ok(database)) => assert_eq!(database.engine().applied().txn_id, txn_id),
-        (Ok(_), Err(error)) => panic!("what was applied and checkpointed does not open: {error}"),
-        // Such as a file that is longer than the disk.
+        (Ok(_), Err(error)) => panic!("the database does not open after a checkpoint: {error}"),
+        // For example, the forged page count may exceed the disk.
         (Err(_), _) => {}
     }
 }
@@ -348,12 +348,12 @@ fn reopen(database: Database, disk: &SimDisk, txn_id: TxnId) {
 mod tests {
     use super::*;
 
-    /// Put together anew without a change, each record is applied, with the digest that it had.
+    /// A record that is re-encoded without edits applies with its original digest.
     #[test]
-    fn sound_records_survive_being_put_together_anew() {
+    fn valid_records_survive_re_encoding() {
         for (like, record) in records().iter().enumerate() {
             let disk = Sound::get().disk();
-            let database = Database::open_with(door(&disk), Path::new(DIRECTORY), options()).unwrap();
+            let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
             let bytes = Forged::of(&database.read(), record).encode(&database.read());
             let applied = apply(database.engine(), &bytes);
             assert!(matches!(applied, Some(Applied::Record { .. })), "record {like}: {applied:?}");
@@ -363,12 +363,12 @@ mod tests {
         }
     }
 
-    /// A run of freed pages costs 8 bytes and may say four billion pages: it is refused by its numbers.
+    /// An 8-byte run can name four billion pages. It must be rejected without visiting them.
     #[test]
-    fn pages_that_never_were_are_not_freed() {
+    fn freeing_nonexistent_pages_is_rejected() {
         for count in [u32::MAX - 1, 1 << 20] {
             let disk = Sound::get().disk();
-            let database = Database::open_with(door(&disk), Path::new(DIRECTORY), options()).unwrap();
+            let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
             let mut forged = Forged::of(&database.read(), &records()[5]);
             forged.record.freed = vec![(PageNumber(1), count)];
             let bytes = forged.header(0, 0);

@@ -1,4 +1,4 @@
-//! `node.meta` and `vote` that are not what was written, or that were written with nonsense.
+//! Damages `node.meta` and `vote`, or gives them invalid payloads with valid checksums.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -11,12 +11,12 @@ use calamus_engine::ids::{Digest, Generation, LogId, LogIndex, Term, TxnId};
 use calamus_engine::slots::{SlotFile, room_bytes};
 use calamus_engine::{AppliedState, Database};
 
-use crate::sound::{DIRECTORY, Sound, door, options, read_file, write_file};
+use crate::sound::{DIRECTORY, Sound, options, read_file, shared, write_file};
 
 /// The size of a slot of `vote`, in bytes.
 const VOTE_SLOT_BYTES: u64 = 4096;
 
-/// An input.
+/// The fuzzer's input.
 #[derive(Arbitrary, Debug)]
 pub struct Input {
     file: File,
@@ -31,15 +31,15 @@ enum File {
 
 #[derive(Arbitrary, Debug)]
 enum Change {
-    /// Bytes of the file.
+    /// Changes bytes of the file.
     Bytes(Vec<Edit>),
-    /// The file, all of it.
+    /// Replaces the whole file.
     Whole(Vec<u8>),
-    /// Bytes of the payload, in a file whose sums fit.
+    /// Changes bytes of the payload, and recomputes the checksums.
     Payload(Vec<Edit>),
-    /// A payload of these bytes, in a file whose sums fit.
+    /// Replaces the payload, and recomputes the checksums.
     NewPayload(Vec<u8>),
-    /// A `node.meta` that says something else.
+    /// Changes fields of `node.meta`.
     Fields(Box<Fields>),
 }
 
@@ -49,7 +49,7 @@ struct Edit {
     bytes: Vec<u8>,
 }
 
-/// Numbers move by this much.
+/// Signed fields are offsets to add to the valid values.
 #[derive(Arbitrary, Debug)]
 struct Fields {
     generation: i8,
@@ -68,7 +68,7 @@ struct State {
     digest: u128,
     chain: u64,
     wall_time: i64,
-    /// How long the membership is, in bytes.
+    /// The length of the membership, in bytes.
     membership: Option<u16>,
 }
 
@@ -105,11 +105,11 @@ impl File {
         }
     }
 
-    /// The sound payload.
+    /// The undamaged payload.
     fn payload(self) -> &'static [u8] {
         static PAYLOADS: [OnceLock<Vec<u8>>; 2] = [OnceLock::new(), OnceLock::new()];
         PAYLOADS[self as usize]
-            .get_or_init(|| SlotFile::read(&Sound::get().disk(), &self.path(), self.slot_bytes()).expect("it is sound"))
+            .get_or_init(|| SlotFile::read(&Sound::get().disk(), &self.path(), self.slot_bytes()).expect("undamaged"))
     }
 }
 
@@ -148,7 +148,7 @@ pub fn run(input: &Input) {
 }
 
 fn meta(fields: &Fields) -> NodeMeta {
-    let mut meta = NodeMeta::decode(File::Meta.payload()).expect("it is sound");
+    let mut meta = NodeMeta::decode(File::Meta.payload()).expect("undamaged");
     meta.generation = Generation(meta.generation.0.wrapping_add_signed(fields.generation.into()));
     meta.identity.name = fields.name.chars().take(200).collect();
     fields.checkpoint.apply(&mut meta.checkpoint);
@@ -159,43 +159,43 @@ fn meta(fields: &Fields) -> NodeMeta {
     let read = NodeMeta::decode(&meta.encode());
     assert!(
         read == Ok(meta.clone()) || read.is_err_and(|what| what.contains("out of reach")),
-        "what was written is read"
+        "an encoded value decodes to itself"
     );
     meta
 }
 
 fn replace(disk: &SimDisk, file: File, payload: &[u8]) {
-    disk.remove_file(&file.path()).expect("it is there");
-    SlotFile::create(disk, &file.path(), file.slot_bytes(), payload).expect("there is room");
+    disk.remove_file(&file.path()).unwrap();
+    SlotFile::create(disk, &file.path(), file.slot_bytes(), payload).expect("the disk has space");
 }
 
-/// Looking and opening agree, twice; and what decodes encodes to the same bytes.
+/// Reading, opening and reopening must agree. A decoded value must encode to the same bytes.
 fn read(disk: &SimDisk, file: File) {
-    let looked = SlotFile::read(disk, &file.path(), file.slot_bytes());
+    let read = SlotFile::read(disk, &file.path(), file.slot_bytes());
     let opened = SlotFile::open(disk, &file.path(), file.slot_bytes());
-    assert_eq!(looked.is_ok(), opened.is_ok());
-    let (Ok(looked), Ok((slots, payload))) = (looked, opened) else { return };
-    assert_eq!(looked, payload);
+    assert_eq!(read.is_ok(), opened.is_ok());
+    let (Ok(read), Ok((slots, payload))) = (read, opened) else { return };
+    assert_eq!(read, payload);
     let sequence = slots.sequence();
     drop(slots);
     let (slots, again) = SlotFile::open(disk, &file.path(), file.slot_bytes()).expect("it opened before");
     assert_eq!((slots.sequence(), &again), (sequence, &payload));
     if let (File::Meta, Ok(meta)) = (file, NodeMeta::decode(&payload)) {
         let target_has_membership = meta.target.membership.is_some();
-        // Four bytes behind the version are not looked at.
+        // Decoding ignores the four bytes after the version.
         let encoded = meta.encode();
-        assert!(target_has_membership || encoded[8..] == payload[8..], "what is read is written again as it was");
+        assert!(target_has_membership || encoded[8..] == payload[8..], "a decoded value encodes to the same bytes");
     }
 }
 
-/// The directory opens or says why not; if it opens, it is used and opened once more.
+/// Opening may fail. If it succeeds and a write succeeds, the directory must open again.
 fn open(disk: &SimDisk) {
-    let Ok(database) = Database::open_with(door(disk), Path::new(DIRECTORY), options()) else { return };
+    let Ok(database) = Database::open_with(shared(disk), Path::new(DIRECTORY), options()) else { return };
     let used = database.write(|batch| batch.put("small", b"key", b"value").map(drop)).is_ok()
         && database.engine().checkpoint().is_ok();
     drop(database);
-    let again = Database::open_with(door(disk), Path::new(DIRECTORY), options());
-    assert!(!used || again.is_ok(), "it took a write and does not open again: {:?}", again.err());
+    let again = Database::open_with(shared(disk), Path::new(DIRECTORY), options());
+    assert!(!used || again.is_ok(), "the database accepted a write but does not reopen: {:?}", again.err());
 }
 
 #[cfg(test)]
@@ -203,14 +203,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sound_files_are_sound() {
+    fn the_undamaged_files_pass() {
         for file in [File::Meta, File::Vote] {
             run(&Input { file, change: Change::Bytes(Vec::new()) });
             run(&Input { file, change: Change::Payload(Vec::new()) });
         }
         let disk = Sound::get().disk();
         replace(&disk, File::Vote, File::Vote.payload());
-        let database = Database::open_with(door(&disk), Path::new(DIRECTORY), options()).unwrap();
+        let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
         assert_eq!(crate::sound::contents(&database.read()), Sound::get().contents);
     }
 }

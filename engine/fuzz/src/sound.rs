@@ -1,4 +1,4 @@
-//! A sound directory on a simulated disk, made once, from which each input starts.
+//! A valid directory on a simulated disk. It is built once, and each input starts from a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,31 +11,31 @@ use calamus_engine::page::{PAGE_BYTES, Page};
 use calamus_engine::txn::BatchError;
 use calamus_engine::{Batch, Database, EngineOptions, ReadTxn, TreeKind};
 
-/// Where the database is, on its disk.
+/// The path of the database on its disk.
 pub const DIRECTORY: &str = "/db";
-/// No simulated disk grows beyond this, in bytes, whatever the input says.
+/// The capacity of a simulated disk, which bounds the memory that an input can use.
 const SPACE_LIMIT_BYTES: u64 = 64 << 20;
-/// The size of a segment of the journal, in bytes: little more than the longest record.
+/// The size of a journal segment: slightly more than the longest record.
 pub const SEGMENT_BYTES: u64 = 96 << 10;
 
-/// What a plain tree holds.
+/// The contents of a plain tree.
 pub type Map = BTreeMap<Vec<u8>, Vec<u8>>;
-/// What a multi-value tree holds.
+/// The contents of a multi-value tree.
 pub type ManyMap = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
-/// What trees hold, by their names.
+/// The contents of all trees, by name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Contents {
-    /// The plain ones.
+    /// The plain trees.
     pub plain: BTreeMap<String, Map>,
-    /// The multi-value ones.
+    /// The multi-value trees.
     pub many: BTreeMap<String, ManyMap>,
 }
 
-/// A database, closed, and what is known of it.
+/// A closed database and its expected contents.
 pub struct Sound {
     disk: SimDisk,
-    /// What it holds, to its last transaction.
+    /// The contents after the last transaction.
     pub contents: Contents,
     /// The digest of the state after each entry of its log, by index.
     pub digests: Vec<Digest>,
@@ -43,7 +43,7 @@ pub struct Sound {
     pub pages: Vec<Arc<Page>>,
 }
 
-/// Small, and without threads: a run is a function of its input.
+/// Small sizes and no threads, so that a run depends only on its input.
 pub fn options() -> EngineOptions {
     let mut options = EngineOptions::default();
     options.journal.segment_bytes = SEGMENT_BYTES;
@@ -54,7 +54,7 @@ pub fn options() -> EngineOptions {
 }
 
 /// The disk as a trait object.
-pub fn door(disk: &SimDisk) -> Arc<dyn Disk> {
+pub fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
     Arc::new(disk.clone())
 }
 
@@ -71,7 +71,7 @@ pub fn journal_path() -> PathBuf {
 /// All bytes of a file.
 pub fn read_file(disk: &SimDisk, path: &Path) -> Vec<u8> {
     let file = disk.open(path, OpenMode::Read).expect("the file is there");
-    let mut bytes = vec![0; usize::try_from(file.len().expect("the power is on")).expect("small")];
+    let mut bytes = vec![0; usize::try_from(file.len().expect("the power is on")).unwrap()];
     let got = file.read_at(&mut bytes, 0).expect("the power is on");
     assert_eq!(got, bytes.len());
     bytes
@@ -86,21 +86,21 @@ pub fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
 }
 
 impl Sound {
-    /// The one that all targets start from: trees of all shapes, free pages, a checkpoint in the middle, a journal of
-    /// several segments with cuts in it.
+    /// The shared instance. It has trees of all shapes, free pages, a checkpoint in the middle of the log, and several
+    /// journal segments with cut blocks.
     pub fn get() -> &'static Self {
         static SOUND: OnceLock<Sound> = OnceLock::new();
-        SOUND.get_or_init(Self::make)
+        SOUND.get_or_init(Self::build)
     }
 
-    /// A disk of one's own that holds the directory.
+    /// A private copy of the disk.
     pub fn disk(&self) -> SimDisk {
         let disk = self.disk.crash(CrashChoice::KeepAll);
         disk.set_space_limit(Some(SPACE_LIMIT_BYTES));
         disk
     }
 
-    fn make() -> Self {
+    fn build() -> Self {
         let disk = SimDisk::new(1);
         let mut digests = Vec::new();
         let mut database = open(&disk);
@@ -139,19 +139,19 @@ impl Sound {
 }
 
 fn open(disk: &SimDisk) -> Database {
-    Database::open_with(door(disk), Path::new(DIRECTORY), options()).expect("the disk is sound")
+    Database::open_with(shared(disk), Path::new(DIRECTORY), options()).expect("the disk is sound")
 }
 
 fn small_key(number: u32) -> Vec<u8> {
     format!("key {number:05}").into_bytes()
 }
 
-/// A part of the contents, well below what a segment holds.
+/// Writes one part of the contents, much smaller than a segment.
 fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for key in 0..40 {
         batch.put("small", &small_key(part * 40 + key), &vec![part as u8; 60 + 3 * key as usize])?;
     }
-    // Three such keys fill a branch: a tree of several levels in a few pages.
+    // Three such keys fill a branch, so a few pages build a tree of several levels.
     for key in 0..4 {
         let mut bytes = format!("{:02}", (part * 4 + key) * 37 % 24).into_bytes();
         bytes.resize(1_900 + key as usize, b'x');
@@ -164,7 +164,7 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     batch.delete("small", &small_key(part * 40 + 3)).map(drop)
 }
 
-/// A part of the multi-value tree: in the end a list, a page, and a tree of several pages.
+/// Writes one part of the multi-value tree. Its keys end up with a list, a page, and a tree of several pages.
 fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for (key, values) in [(&b"list"[..], 1), (b"page", 8), (b"tree", 50)] {
         for value in 0..values {
@@ -174,7 +174,7 @@ fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     Ok(())
 }
 
-/// All that a snapshot shows.
+/// Reads a whole snapshot.
 pub fn contents(snapshot: &ReadTxn) -> Contents {
     let mut contents = Contents::default();
     for tree in snapshot.list_trees().expect("the state is sound") {

@@ -1,58 +1,68 @@
-//! Drives engines as a consensus would, beside the plain model of [`crate::oracle`], through power cuts.
+//! Drives engines like a consensus layer, cuts their power, and compares them with the model in [`crate::oracle`].
 //!
-//! | part | what it is |
+//! | module | job |
 //! | --- | --- |
-//! | [`promise`] | what a node has acknowledged, and so what a power cut may leave; recovery held against it |
-//! | [`node`] | one engine on a simulated disk: stage, append, cut, apply, checkpoint, power cut |
-//! | [`pair`] | a leader and a follower: terms, replication, commits, change of leader, seeding |
-//! | [`feed`] | the operations of a record, read as a change feed would |
-//! | [`changes`] | random transactions, executed and modelled side by side |
+//! | [`promise`] | tracks what a node has acknowledged, and checks recovery against it |
+//! | [`node`] | one engine: stage, append, truncate, apply, checkpoint, power cut |
+//! | [`pair`] | a leader and a follower: elections, replication, commits, seeding |
+//! | [`feed`] | checks the operations of each record as a change feed reads them |
 //!
-//! The journal runs inline and nothing runs in the background, so a life is a function of its seed.
+//! A *life* is one run of the engines, from their creation to the final comparison. The journal runs inline and there
+//! are no background threads, so a life depends only on its seed.
 
-pub mod changes;
 pub mod feed;
-pub mod many;
 pub mod node;
 pub mod pair;
 pub mod promise;
 
 use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use calamus_engine::ids::{ClusterId, RaftId};
 use calamus_engine::journal::JournalMode;
 use calamus_engine::{EngineOptions, NodeIdentity};
 
-/// Why a life ended: a failed call, or a difference from the model. Both are failures, unless the power is gone.
+/// A failed call, or a difference from the model. It is expected only after an injected fault.
 #[derive(Clone, Debug)]
-pub struct Stop(pub String);
+pub struct Failure(pub String);
 
-impl Stop {
-    /// Says where it was.
+impl Failure {
+    /// Prefixes the message with `place`.
     #[must_use]
     pub fn context(self, place: &str) -> Self {
         Self(format!("{place}: {}", self.0))
     }
 }
 
-impl Display for Stop {
+impl Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
 /// A difference from the model.
-pub fn wrong(what: impl Display) -> Stop {
-    Stop(what.to_string())
+pub fn wrong(what: impl Display) -> Failure {
+    Failure(what.to_string())
 }
 
-/// A call that failed.
-pub fn disk<E: Display>(operation: &str) -> impl FnOnce(E) -> Stop {
-    let operation = operation.to_owned();
-    move |error| Stop(format!("{operation}: {error}"))
+/// Converts the error of a failed call.
+pub fn failed<E: Display>(operation: &'static str) -> impl FnOnce(E) -> Failure {
+    move |error| Failure(format!("{operation}: {error}"))
 }
 
-/// Options under which a life is deterministic; small, so that segments, bounds and splits are met often.
+/// Runs `work`, and reports a panic like any other failure.
+pub fn caught(work: impl FnOnce() -> Result<(), Failure>) -> Result<(), String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| crate::panic_message(&*panic))?.map_err(|failure| failure.0)
+}
+
+/// Reads a seed or a budget from an environment variable.
+#[must_use]
+pub fn env_number(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?} and should be a number")))
+}
+
+/// Deterministic options. The sizes are small, so that tests often reach segment ends and memory limits.
 #[must_use]
 pub fn small_options() -> EngineOptions {
     let mut options = EngineOptions::default();
@@ -66,7 +76,7 @@ pub fn small_options() -> EngineOptions {
     options
 }
 
-/// Who a node is.
+/// The identity of a test node.
 #[must_use]
 pub fn identity(raft_id: u64) -> NodeIdentity {
     NodeIdentity {

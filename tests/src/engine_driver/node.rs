@@ -1,4 +1,4 @@
-//! One engine on a simulated disk, and what it should hold.
+//! One engine, and the state that it should hold.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -7,43 +7,48 @@ use std::sync::{Arc, mpsc};
 use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
 use calamus_engine::ids::{DatabaseId, LogId, LogIndex, TxnId};
 use calamus_engine::journal::CHAIN_START;
+use calamus_engine::journal::Done;
 use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
-use calamus_engine::{Applied, Batch, BatchError, Engine, EngineOptions, Published, ReadTxn, Vote};
+use calamus_engine::{Applied, Batch, BatchError, Engine, EngineOptions, Published, ReadTxn, StorageError, Vote};
 use parking_lot::Mutex;
+use rand::Rng;
 
 use super::promise::{Promise, check_state, open_checked};
-use super::{Stop, changes, disk, feed, identity, wrong};
+use super::{Failure, failed, feed, identity, wrong};
+use crate::boundary_disk::{BoundaryDisk, Hook};
+use crate::oracle::generator::{Generator, put_all};
+use crate::oracle::operation::{self, Operation};
 use crate::oracle::{Entry, State, common, state_at};
 
-/// The database of every test here.
+/// The database id of all test nodes.
 pub const DATABASE: DatabaseId = DatabaseId(9);
 
-/// A batch that was executed and is in no frame yet.
-pub struct Unsent {
+/// A staged batch that has no frame yet.
+struct Unsent {
     payload: Payload,
     builds_on: TxnId,
     after: Arc<State>,
 }
 
-/// An engine, and what it should hold.
+/// An engine and its model.
 pub struct Node {
     /// Its directory.
-    pub place: PathBuf,
-    /// Its disk.
+    pub directory: PathBuf,
+    /// The simulated disk, on which power cuts act.
     pub sim: SimDisk,
-    /// The door that the engine goes through: the disk, or something around it.
-    pub door: Arc<dyn Disk>,
-    /// For every opening.
+    /// The disk that the engine uses: `sim`, a wrapper around it, or a real disk.
+    pub disk: Arc<dyn Disk>,
+    /// The options for every open.
     pub options: EngineOptions,
     /// `None` while the power is off.
     engine: Option<Engine>,
     /// The log that the engine was asked to hold.
     pub log: Vec<Arc<Entry>>,
-    /// So many entries of it are applied.
+    /// The number of applied entries.
     pub applied: usize,
-    /// Long readers, and what each must go on showing.
+    /// Long-lived readers, each with the state that it must keep seeing.
     pub readers: Vec<(ReadTxn, Arc<State>)>,
-    /// What a power cut now may leave.
+    /// The states that a power cut may leave now.
     pub promise: Arc<Mutex<Promise>>,
     staged: VecDeque<(Payload, Arc<State>)>,
     unsent: Vec<Unsent>,
@@ -52,39 +57,38 @@ pub struct Node {
 }
 
 impl Node {
-    /// Makes a database. `door` leads to `sim`, and `promise` is what a hook of it may look at.
-    pub fn create(
-        sim: SimDisk,
-        door: Arc<dyn Disk>,
-        raft_id: u64,
-        options: EngineOptions,
-        promise: Arc<Mutex<Promise>>,
-    ) -> Result<Self, Stop> {
-        let mut node = Self::closed(sim, door, options, promise);
-        let made = Engine::create(node.door.clone(), &node.place, &identity(raft_id), DATABASE, options);
-        node.engine = Some(made.map_err(disk("create"))?);
-        node.promise.lock().created = true;
-        Ok(node)
-    }
-
-    /// A node of which nothing is open yet.
+    /// A node on `sim` that has promised nothing. Call [`Self::create`] or [`Self::open`] next.
     #[must_use]
-    pub fn closed(sim: SimDisk, door: Arc<dyn Disk>, options: EngineOptions, promise: Arc<Mutex<Promise>>) -> Self {
+    pub fn new(sim: &SimDisk, options: EngineOptions) -> Self {
         Self {
-            place: PathBuf::from("/db"),
-            sim,
-            door,
+            directory: PathBuf::from("/db"),
+            sim: sim.clone(),
+            disk: Arc::new(sim.clone()),
             options,
             engine: None,
             log: Vec::new(),
             applied: 0,
             readers: Vec::new(),
-            promise,
+            promise: Arc::new(Mutex::new(Promise::empty())),
             staged: VecDeque::new(),
             unsent: Vec::new(),
             power_ends_at: None,
             executed: false,
         }
+    }
+
+    /// Calls `hook` before every change to the disk.
+    #[must_use]
+    pub fn with_hook(self, hook: Hook) -> Self {
+        Self { disk: Arc::new(BoundaryDisk::new(self.disk, hook)), ..self }
+    }
+
+    /// Creates the database.
+    pub fn create(mut self, raft_id: u64) -> Result<Self, Failure> {
+        let created = Engine::create(self.disk.clone(), &self.directory, &identity(raft_id), DATABASE, self.options);
+        self.engine = Some(created.map_err(failed("create"))?);
+        self.promise.lock().created = true;
+        Ok(self)
     }
 
     /// The engine.
@@ -96,7 +100,7 @@ impl Node {
         self.engine.as_ref().expect("the power is on")
     }
 
-    /// Whether it is open.
+    /// Whether the engine is open.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.engine.is_some()
@@ -108,19 +112,13 @@ impl Node {
         self.staged.back().map_or_else(|| state_at(&self.log, self.applied), |(_, state)| state.clone())
     }
 
-    /// Notes what the node is asked to do.
-    pub fn does(&self, what: &'static str) {
-        self.promise.lock().doing = what;
+    /// Records the current activity, by which crash tests name their steps.
+    pub fn set_activity(&self, what: &'static str) {
+        self.promise.lock().activity = what;
     }
 
-    /// How many batches are staged and in no frame.
-    #[must_use]
-    pub fn unsent(&self) -> usize {
-        self.unsent.len()
-    }
-
-    /// Whether what is staged follows the end of the log: a record in it that was not staged here, or is no longer, will
-    /// change what the staged batches should build on.
+    /// Whether the staged batches build on the end of the log. They do not if the log has an unapplied record that is
+    /// not staged here.
     #[must_use]
     pub fn chain_is_whole(&self) -> bool {
         let waiting = self.log[self.applied..].iter().filter(|entry| entry.frame.kind() == FrameKind::Record);
@@ -128,9 +126,28 @@ impl Node {
         waiting.map(|entry| entry.frame.payload()).eq(sent.map(|(payload, _)| payload))
     }
 
-    /// Executes a batch; `work` does the same to the engine and to the model. False if it changed nothing, or did not
-    /// fit a frame.
-    pub fn stage(&mut self, work: &mut dyn FnMut(&mut Batch, &mut State) -> Result<(), Stop>) -> Result<bool, Stop> {
+    /// Stages a batch with one transaction.
+    pub fn stage_txn(&mut self, operations: &[Operation]) -> Result<(), Failure> {
+        self.stage(&mut |batch, state| transaction(operations, true, batch, state)).map(drop)
+    }
+
+    /// Stages a batch of random transactions, some of which roll back.
+    pub fn stage_random(&mut self, random: &mut impl Rng, max_value_bytes: u32) -> Result<bool, Failure> {
+        self.stage(&mut |batch, state| {
+            (0..random.random_range(1..=4)).try_for_each(|_| {
+                let (steps, commit) = (random.random_range(1..=6), random.random_ratio(7, 8));
+                let mut generator = Generator { choose: &mut |limit| random.random_range(0..limit), max_value_bytes };
+                transaction(&generator.operations(steps), commit, batch, state)
+            })
+        })
+    }
+
+    /// Stages a batch in which `work` changes both the engine and the model. Returns `false` if the batch changed
+    /// nothing, or did not fit in a frame or in memory.
+    pub fn stage(
+        &mut self,
+        work: &mut dyn FnMut(&mut Batch, &mut State) -> Result<(), Failure>,
+    ) -> Result<bool, Failure> {
         self.executed = true;
         let before = self.newest();
         let mut batch = match self.engine().begin_batch() {
@@ -140,9 +157,9 @@ impl Node {
                     return Ok(false);
                 }
                 self.checkpoint()?;
-                self.engine().begin_batch().map_err(disk("begin a batch after a checkpoint"))?
+                self.engine().begin_batch().map_err(failed("begin a batch after a checkpoint"))?
             }
-            other => other.map_err(disk("begin a batch"))?,
+            other => other.map_err(failed("begin a batch"))?,
         };
         if batch.builds_on() != before.txn_id {
             return Err(wrong(format!("the batch builds on {}, not {}", batch.builds_on(), before.txn_id)));
@@ -155,7 +172,7 @@ impl Node {
             Ok(None) if after.txn_id == before.txn_id => return Ok(false),
             Ok(None) => return Err(wrong("a batch that changed something has no record")),
             Err(BatchError::TooLarge { .. }) => return Ok(false),
-            Err(error) => return Err(disk("seal")(error)),
+            Err(error) => return Err(failed("seal")(error)),
         };
         if (staged.builds_on, staged.last_txn) != (before.txn_id, after.txn_id) {
             return Err(wrong(format!("the record goes from {} to {}", staged.builds_on, staged.last_txn)));
@@ -166,14 +183,14 @@ impl Node {
         Ok(true)
     }
 
-    /// Drops what is staged, as after a refusal.
+    /// Drops the staged batches, as after a rejected proposal.
     pub fn drop_staged(&mut self) {
         self.engine().drop_staged();
         self.staged.clear();
         self.unsent.clear();
     }
 
-    /// Encodes the staged batches that are in no frame yet, as the next entries of the log.
+    /// Encodes the unsent batches as the next entries of the log.
     pub fn frames(&mut self, term: u64, committed: usize) -> Vec<Arc<Entry>> {
         let mut entries: Vec<Arc<Entry>> = Vec::new();
         for Unsent { payload, builds_on, after } in std::mem::take(&mut self.unsent) {
@@ -193,77 +210,72 @@ impl Node {
 
     fn next_frame(
         &self,
-        behind: &[Arc<Entry>],
+        pending: &[Arc<Entry>],
         kind: FrameKind,
         term: u64,
         committed: usize,
         payload: Payload,
     ) -> Frame {
-        let index = self.log.len() + behind.len();
-        let last = behind.last().or(self.log.last());
+        let index = self.log.len() + pending.len();
+        let last = pending.last().or(self.log.last());
         let chain = last.map_or(CHAIN_START, |last| last.frame.chain());
         let commit = committed.checked_sub(1).map(|index| LogIndex(index as u64));
         Frame::encode(kind, LogId::new(term, index as u64), commit, chain, payload)
     }
 
     /// Appends entries; they are acknowledged when this returns.
-    pub fn append(&mut self, entries: &[Arc<Entry>]) -> Result<(), Stop> {
-        self.does("append");
+    pub fn append(&mut self, entries: &[Arc<Entry>]) -> Result<(), Failure> {
+        self.set_activity("append");
         let frames = entries.iter().map(|entry| entry.frame.clone()).collect();
         self.log.extend_from_slice(entries);
-        self.promise.lock().log_becomes(&self.log);
-        let (done, heard) = mpsc::channel();
-        let (promise, log) = (self.promise.clone(), self.log.clone());
-        let acknowledged = move |result: Result<(), _>| {
-            if result.is_ok() {
-                promise.lock().log_is(log);
-            }
-            // Nobody listens only if `append` has failed already.
-            let _ = done.send(result);
-        };
-        self.engine().append(frames, Box::new(acknowledged)).map_err(disk("append"))?;
-        heard.recv().map_err(disk("append"))?.map_err(disk("append"))
+        let on_durable = self.promise_log();
+        self.acknowledged("append", |done| self.engine().append(frames, done), on_durable)
     }
 
-    /// Removes all but the first `keep` entries of the log.
-    pub fn cut(&mut self, keep: usize) -> Result<(), Stop> {
-        self.does("cut");
+    /// Truncates the log to `keep` entries.
+    pub fn truncate(&mut self, keep: usize) -> Result<(), Failure> {
+        self.set_activity("truncate");
         self.log.truncate(keep);
-        self.promise.lock().log_becomes(&self.log);
         let last = self.log.last().map(|entry| entry.frame.log_id());
-        let (done, heard) = mpsc::channel();
-        let (promise, log) = (self.promise.clone(), self.log.clone());
-        let acknowledged = move |result: Result<(), _>| {
-            if result.is_ok() {
-                promise.lock().log_is(log);
-            }
-            let _ = done.send(result);
-        };
-        self.engine().cut_after(last, Box::new(acknowledged)).map_err(disk("cut"))?;
-        heard.recv().map_err(disk("cut"))?.map_err(disk("cut"))
+        let on_durable = self.promise_log();
+        self.acknowledged("truncate", |done| self.engine().cut_after(last, done), on_durable)
     }
 
     /// Saves a vote.
-    pub fn vote(&mut self, vote: Vote) -> Result<(), Stop> {
-        self.does("vote");
+    pub fn vote(&mut self, vote: Vote) -> Result<(), Failure> {
+        self.set_activity("vote");
         self.promise.lock().votes.push(Some(vote));
-        let (done, heard) = mpsc::channel();
-        let promise = self.promise.clone();
-        let acknowledged = move |result: Result<(), _>| {
-            if result.is_ok() {
-                promise.lock().votes = vec![Some(vote)];
-            }
-            let _ = done.send(result);
-        };
-        self.engine().save_vote(vote, Box::new(acknowledged)).map_err(disk("vote"))?;
-        heard.recv().map_err(disk("vote"))?.map_err(disk("vote"))
+        let on_durable = move |promise: &mut Promise| promise.votes = vec![Some(vote)];
+        self.acknowledged("vote", |done| self.engine().save_vote(vote, done), on_durable)
     }
 
-    /// Applies committed entries until `upto` of them are.
-    pub fn apply(&mut self, upto: usize) -> Result<(), Stop> {
+    /// Allows a crash to leave the old or the new log. The returned function allows only the new one.
+    fn promise_log(&self) -> impl FnOnce(&mut Promise) + use<> {
+        self.promise.lock().log_becomes(&self.log);
+        let log = self.log.clone();
+        move |promise| promise.log_is(log)
+    }
+
+    /// Starts a journal job and waits for its callback. The promise tightens inside the callback, so that a premature
+    /// acknowledgement is detected.
+    fn acknowledged(
+        &self,
+        name: &'static str,
+        start: impl FnOnce(Done) -> Result<(), StorageError>,
+        on_durable: impl FnOnce(&mut Promise) + Send + 'static,
+    ) -> Result<(), Failure> {
+        let (promise, (sender, receiver)) = (self.promise.clone(), mpsc::channel());
+        // The receiver is gone only if `start` has failed.
+        let done: Done = Box::new(move |result| drop(sender.send(result.map(|()| on_durable(&mut promise.lock())))));
+        start(done).map_err(failed(name))?;
+        receiver.recv().map_err(failed(name))?.map_err(failed(name))
+    }
+
+    /// Applies committed entries until `upto` entries are applied.
+    pub fn apply(&mut self, upto: usize) -> Result<(), Failure> {
         while self.applied < upto.min(self.log.len()) {
             let entry = self.log[self.applied].clone();
-            let found = self.engine().apply(&entry.frame).map_err(disk("apply"))?;
+            let found = self.engine().apply(&entry.frame).map_err(failed("apply"))?;
             let is_head = self.staged.front().is_some_and(|(payload, _)| payload == entry.frame.payload());
             let fits = match (entry.frame.kind(), found) {
                 (FrameKind::Blank, Applied::Blank) | (FrameKind::Membership, Applied::Membership) => true,
@@ -284,7 +296,7 @@ impl Node {
                 if is_head {
                     self.staged.pop_front();
                 } else {
-                    // Not the head of what is staged: the engine drops it all, and so would the merger.
+                    // Any other record makes the engine, and the merger, drop all staged batches.
                     self.staged.clear();
                     self.unsent.clear();
                 }
@@ -299,69 +311,65 @@ impl Node {
     }
 
     /// Runs a checkpoint.
-    pub fn checkpoint(&mut self) -> Result<(), Stop> {
-        self.does("checkpoint");
-        let report = self.engine().checkpoint().map_err(disk("checkpoint"))?;
+    pub fn checkpoint(&mut self) -> Result<(), Failure> {
+        self.set_activity("checkpoint");
+        let report = self.engine().checkpoint().map_err(failed("checkpoint"))?;
         let at = report.at.map_or(0, |at| at.index.0 as usize + 1);
         let oldest = self.readers.iter().map(|(read, _)| read.txn_id()).min();
         if oldest.is_none() && at != self.applied {
             return Err(wrong(format!("a checkpoint without readers went to {at} of {}", self.applied)));
         }
         let mut promise = self.promise.lock();
-        promise.remains.iter_mut().for_each(|remains| {
-            remains.checkpointed = at;
-            remains.applied = remains.applied.max(at);
+        promise.permitted.iter_mut().for_each(|permitted| {
+            permitted.checkpointed = at;
+            permitted.applied = permitted.applied.max(at);
         });
         Ok(())
     }
 
-    /// Lets the journal go up to `upto` entries, at the next checkpoint.
-    pub fn purge(&mut self, upto: usize) -> Result<(), Stop> {
+    /// Allows the next checkpoint to purge the first `upto` entries.
+    pub fn purge(&mut self, upto: usize) -> Result<(), Failure> {
         let Some(last) = upto.checked_sub(1) else { return Ok(()) };
-        self.does("purge");
+        self.set_activity("purge");
         let mut promise = self.promise.lock();
         promise.purged = promise.purged.max(upto);
         drop(promise);
-        self.engine().purge(self.log[last].frame.log_id()).map_err(disk("purge"))
+        self.engine().purge(self.log[last].frame.log_id()).map_err(failed("purge"))
     }
 
-    /// Opens a long reader.
+    /// Opens a long-lived reader.
     pub fn open_reader(&mut self) {
         let read = self.engine().read();
         self.readers.push((read, state_at(&self.log, self.applied)));
     }
 
-    /// Every long reader shows what it showed at first, or says that it is expired: but only one that is in the way of
-    /// checkpoints.
-    pub fn check_readers(&mut self) -> Result<(), Stop> {
+    /// Checks that every reader still sees its snapshot. Only a reader that blocks checkpoints may have expired.
+    pub fn check_readers(&mut self) -> Result<(), Failure> {
         let (checkpointed, applied) = (self.engine().checkpointed().txn_id, self.engine().applied().txn_id);
         for (read, state) in &self.readers {
-            let in_the_way = read.txn_id() <= checkpointed && read.txn_id() < applied;
+            let blocks_checkpoints = read.txn_id() <= checkpointed && read.txn_id() < applied;
             match state.compare(read) {
                 Ok(()) => {}
-                Err(what) if what.contains("expired") && in_the_way => {}
+                Err(what) if what.contains("expired") && blocks_checkpoints => {}
                 Err(what) => return Err(wrong(format!("a reader of txn {}: {what}", read.txn_id()))),
             }
         }
         Ok(())
     }
 
-    /// The scrub takes nothing of what is on the disk for damage.
-    fn scrub(&self) -> Result<(), Stop> {
-        let report = self.engine().scrub_now().map_err(disk("scrub"))?;
+    /// Checks that the scrub raises no false alarm.
+    fn scrub(&self) -> Result<(), Failure> {
+        let report = self.engine().scrub_now().map_err(failed("scrub"))?;
         if report.found > 0 {
-            return Err(wrong(format!(
-                "the scrub says that of {report:?} this is damaged: {:?}",
-                self.engine().damaged()
-            )));
+            return Err(wrong(format!("the scrub reports damage: {:?}, {report:?}", self.engine().damaged())));
         }
         Ok(())
     }
 
-    /// Contents, checks and digest against the model.
-    pub fn check(&mut self) -> Result<(), Stop> {
+    /// Compares the engine with the model, and runs the whole-file check and the scrub.
+    pub fn check(&mut self) -> Result<(), Failure> {
         check_state(self.engine(), &self.log, self.applied)?;
-        // A pass ends behind a checkpoint that runs, and one that hangs never ends.
+        // The scrub waits for a running checkpoint, which a test may have stalled.
         if !self.engine().is_checkpointing() {
             self.scrub()?;
         }
@@ -372,104 +380,94 @@ impl Node {
         Ok(())
     }
 
-    /// The data file as it is.
-    pub fn data_file(&self) -> Result<Vec<u8>, Stop> {
-        let path = self.place.join(format!("g{}", self.engine().status().generation)).join("data");
-        read_file(&*self.door, &path)
+    /// The bytes of the data file.
+    pub fn data_file(&self) -> Result<Vec<u8>, Failure> {
+        let path = self.directory.join(format!("g{}", self.engine().status().generation)).join("data");
+        read_file(&*self.disk, &path)
     }
 
-    /// What seeding or recovery brought.
-    pub fn becomes(&mut self, log: Vec<Arc<Entry>>, applied: usize) {
+    /// Resets the model after seeding or recovery.
+    pub fn reset_model(&mut self, log: Vec<Arc<Entry>>, applied: usize) {
         (self.log, self.applied) = (log, applied);
         self.staged.clear();
         self.unsent.clear();
     }
 
-    /// Lets the power go after so many operations.
+    /// Schedules a power cut after this many disk operations.
     pub fn power_ends_after(&mut self, operations: u64) {
         self.sim.crash_after(operations);
         self.power_ends_at = Some(self.sim.operation_count() + operations);
     }
 
-    /// Whether the power is gone.
+    /// Whether the scheduled power cut has happened.
     #[must_use]
     pub fn power_is_gone(&self) -> bool {
         self.power_ends_at.is_some_and(|end| self.sim.operation_count() >= end)
     }
 
-    /// Whether it will go.
+    /// Whether a power cut is scheduled.
     #[must_use]
-    pub fn power_will_go(&self) -> bool {
+    pub fn power_cut_scheduled(&self) -> bool {
         self.power_ends_at.is_some()
     }
 
-    /// The power is back: what is left is in the place of the disk. Nothing is open.
+    /// Drops the engine, and replaces the disk with an image that a power cut may leave.
     pub fn power_cut(&mut self, choice: CrashChoice) {
         self.readers.clear();
         self.engine = None;
         self.sim = self.sim.crash(choice);
-        self.door = Arc::new(self.sim.clone());
+        self.disk = Arc::new(self.sim.clone());
         self.power_ends_at = None;
     }
 
-    /// Closes and opens again.
-    pub fn reopen(&mut self) -> Result<(), Stop> {
+    /// Closes and reopens the engine.
+    pub fn reopen(&mut self) -> Result<(), Failure> {
         self.close();
         self.open()
     }
 
-    /// Opens what is left, and holds it against what was promised.
-    pub fn open(&mut self) -> Result<(), Stop> {
-        self.does("open");
+    /// Opens the engine, and checks the recovered state against the promise.
+    pub fn open(&mut self) -> Result<(), Failure> {
+        self.set_activity("open");
         let promise = self.promise.lock().clone();
-        let reopened = open_checked(&self.door, &self.place, self.options, &promise)?;
+        let reopened = open_checked(&self.disk, &self.directory, self.options, &promise)?;
         self.engine = Some(reopened.engine);
         self.executed = false;
-        self.becomes(reopened.log, reopened.applied);
+        self.reset_model(reopened.log, reopened.applied);
         let mut promise = self.promise.lock();
         promise.log_is(self.log.clone());
-        promise.remains[0].checkpointed = self.engine().checkpointed().log_id.map_or(0, |id| id.index.0 as usize + 1);
-        promise.remains[0].applied = promise.remains[0].checkpointed;
+        promise.permitted[0].checkpointed = self.engine().checkpointed().log_id.map_or(0, |id| id.index.0 as usize + 1);
+        promise.permitted[0].applied = promise.permitted[0].checkpointed;
         promise.votes = vec![self.engine().vote()];
         Ok(())
     }
 
-    /// Goes on working, as the only node: applies what is committed, keeps or cuts the rest, writes, takes a
-    /// checkpoint, is closed and opened again.
-    pub fn go_on(&mut self, keep_tail: bool) -> Result<(), Stop> {
-        let committed = common(&self.promise.lock().truth, &self.log);
+    /// Checks that a recovered node still works. It applies the committed entries, keeps or truncates the rest, writes,
+    /// runs a checkpoint, and reopens.
+    pub fn check_still_works(&mut self, keep_tail: bool) -> Result<(), Failure> {
+        let committed = common(&self.promise.lock().committed_log, &self.log);
         self.apply(committed)?;
         if self.log.len() > committed && !keep_tail {
-            self.cut(committed)?;
+            self.truncate(committed)?;
         }
         let term = 1_000 + self.log.last().map_or(0, |entry| entry.frame.log_id().term.0);
         let blank = self.other_frame(FrameKind::Blank, term, committed, Vec::new());
         self.append(&[blank])?;
-        self.promise.lock().truth.clone_from(&self.log);
+        self.promise.lock().committed_log.clone_from(&self.log);
         self.apply(self.log.len())?;
-        self.stage(&mut |batch, state| {
-            let version = batch.begin_txn();
-            batch.create_tree("goes on").map_err(disk("create tree"))?;
-            state.trees.entry("goes on".into()).or_default();
-            for (number, length) in [(1, 40), (2, 3_000), (3, 20_000)] {
-                changes::put(batch, state, "goes on", number, vec![7; length], version)?;
-            }
-            batch.commit_txn();
-            state.txn_id = version;
-            Ok(())
-        })?;
+        self.stage_txn(&put_all("resumed", (1..).zip([40, 3_000, 20_000].map(|length| vec![7; length]))))?;
         let entries = self.frames(term, committed);
         self.append(&entries)?;
-        self.promise.lock().truth.clone_from(&self.log);
+        self.promise.lock().committed_log.clone_from(&self.log);
         self.apply(self.log.len())?;
         self.checkpoint()?;
         self.check()?;
         self.reopen()
     }
 
-    /// Closes.
+    /// Closes the readers and the engine.
     pub fn close(&mut self) {
-        self.does("close");
+        self.set_activity("close");
         self.readers.clear();
         if let Some(engine) = self.engine.take() {
             engine.close();
@@ -477,11 +475,25 @@ impl Node {
     }
 }
 
-/// A whole file.
-pub fn read_file(door: &dyn Disk, path: &Path) -> Result<Vec<u8>, Stop> {
-    let file = door.open(path, OpenMode::Read).map_err(disk("open"))?;
-    let length = usize::try_from(file.len().map_err(disk("length"))?).map_err(disk("length"))?;
+/// Runs one transaction on the batch and the model, and checks its id.
+fn transaction(operations: &[Operation], commit: bool, batch: &mut Batch, state: &mut State) -> Result<(), Failure> {
+    let mut after = state.clone();
+    assert_eq!(batch.begin_txn(), state.txn_id.next());
+    operation::run(operations, batch, &mut after).map_err(failed("execute"))?;
+    if commit {
+        assert_eq!(batch.commit_txn(), (after.txn_id != state.txn_id).then_some(after.txn_id));
+        *state = after;
+    } else {
+        batch.rollback_txn();
+    }
+    Ok(())
+}
+
+/// Reads a whole file.
+pub fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, Failure> {
+    let file = disk.open(path, OpenMode::Read).map_err(failed("open"))?;
+    let length = usize::try_from(file.len().map_err(failed("length"))?).map_err(failed("length"))?;
     let mut bytes = vec![0; length];
-    file.read_exact_at(&mut bytes, 0).map_err(disk("read"))?;
+    file.read_exact_at(&mut bytes, 0).map_err(failed("read"))?;
     Ok(bytes)
 }

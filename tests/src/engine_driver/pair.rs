@@ -1,36 +1,52 @@
-//! A leader and a follower, driven as a consensus drives them. A third voter, which is not there, may grant commits and
-//! terms: so an entry may be committed without the follower, and the leader may change while entries are underway.
+//! A leader and a follower. An imaginary third voter can complete any quorum, so an entry may commit without the
+//! follower, and the leader may change while entries are in flight.
 
 use std::sync::Arc;
 
 use calamus_engine::Vote;
-use calamus_engine::env::CrashChoice;
+use calamus_engine::env::{CrashChoice, SimDisk};
 use calamus_engine::ids::{LogIndex, RaftId, Term};
 use calamus_engine::journal::frame::FrameKind;
 use calamus_engine::seed::{SeedChunk, VerifiedSeed};
 
 use super::node::Node;
-use super::promise::Remains;
-use super::{Stop, disk, wrong};
+use super::promise::PermittedLog;
+use super::{Failure, failed, wrong};
 use crate::oracle::{Entry, common};
 
-/// Two nodes and the truth.
+/// Two nodes and the committed log.
 pub struct Pair {
     /// The nodes.
     pub nodes: [Node; 2],
-    /// Which of them leads.
+    /// The index of the leader.
     pub leader: usize,
     /// Its term.
     pub term: u64,
-    /// What is committed, for ever.
-    pub truth: Vec<Arc<Entry>>,
+    /// The committed entries.
+    pub committed_log: Vec<Arc<Entry>>,
 }
 
 impl Pair {
     /// Two new nodes; the first leads term 1.
     #[must_use]
     pub fn new(nodes: [Node; 2]) -> Self {
-        Self { nodes, leader: 0, term: 1, truth: Vec::new() }
+        Self { nodes, leader: 0, term: 1, committed_log: Vec::new() }
+    }
+
+    /// Creates the node under test at `index`, and a partner without faults or fail points.
+    pub fn around(tested: Node, index: usize) -> Result<Self, Failure> {
+        let mut options = tested.options;
+        options.fail_points = Default::default();
+        let tested = tested.create(index as u64 + 1)?;
+        let partner = Node::new(&SimDisk::new(12), options).create(2 - index as u64)?;
+        Ok(Self::new(if index == 0 { [tested, partner] } else { [partner, tested] }))
+    }
+
+    /// Appends, commits and applies all staged batches on the leader.
+    pub fn settle(&mut self) -> Result<(), Failure> {
+        self.send(true)?;
+        self.commit(usize::MAX);
+        self.apply(self.leader, usize::MAX)
     }
 
     /// The leader.
@@ -38,14 +54,14 @@ impl Pair {
         &mut self.nodes[self.leader]
     }
 
-    /// The other.
+    /// The follower.
     pub fn follower(&mut self) -> &mut Node {
         &mut self.nodes[1 - self.leader]
     }
 
     /// Appends the staged batches on the leader: together, or one by one.
-    pub fn send(&mut self, together: bool) -> Result<(), Stop> {
-        let (term, committed) = (self.term, self.truth.len());
+    pub fn send(&mut self, together: bool) -> Result<(), Failure> {
+        let (term, committed) = (self.term, self.committed_log.len());
         let entries = self.leader().frames(term, committed);
         if together && !entries.is_empty() {
             return self.leader().append(&entries);
@@ -53,16 +69,16 @@ impl Pair {
         entries.iter().try_for_each(|entry| self.leader().append(std::slice::from_ref(entry)))
     }
 
-    /// Appends a blank entry or a membership on the leader. What is staged and not sent comes first.
-    pub fn send_other(&mut self, kind: FrameKind, bytes: Vec<u8>) -> Result<(), Stop> {
+    /// Appends a blank or membership entry on the leader, after the unsent batches.
+    pub fn send_other(&mut self, kind: FrameKind, bytes: Vec<u8>) -> Result<(), Failure> {
         self.send(true)?;
-        let (term, committed) = (self.term, self.truth.len());
+        let (term, committed) = (self.term, self.committed_log.len());
         let entry = self.leader().other_frame(kind, term, committed, bytes);
         self.leader().append(&[entry])
     }
 
-    /// Brings up to `most` of the leader's entries to the follower, which cuts what it has of another history.
-    pub fn replicate(&mut self, most: usize) -> Result<(), Stop> {
+    /// Sends up to `most` entries to the follower, which first truncates conflicting entries.
+    pub fn replicate(&mut self, most: usize) -> Result<(), Failure> {
         let leader = self.leader;
         let (log, follower_log) = (&self.nodes[leader].log, &self.nodes[1 - leader].log);
         let shared = common(log, follower_log);
@@ -72,25 +88,25 @@ impl Pair {
             let index = first.frame.log_id().index;
             let purged = self.nodes[leader].engine().log_state().last_purged;
             if purged.is_some_and(|purged| purged.index >= index) {
-                return self.seed(&mut |_, _| Ok(()));
+                return self.seed(u32::MAX, &mut |_, _| Ok(()));
             }
             self.check_sent(&wanted)?;
         }
         if conflict {
-            self.follower().cut(shared)?;
+            self.follower().truncate(shared)?;
         }
         if wanted.is_empty() { Ok(()) } else { self.follower().append(&wanted) }
     }
 
-    /// The leader reads the same frames from its journal.
-    fn check_sent(&mut self, wanted: &[Arc<Entry>]) -> Result<(), Stop> {
+    /// Checks that the leader's journal returns the frames that were appended.
+    fn check_sent(&mut self, wanted: &[Arc<Entry>]) -> Result<(), Failure> {
         let mut at = wanted[0].frame.log_id().index;
         let end = LogIndex(at.0 + wanted.len() as u64);
         let mut entries = wanted.iter();
         while at < end {
-            for frame in self.leader().engine().read_frames(at, end, 64 << 10).map_err(disk("read frames"))? {
+            for frame in self.leader().engine().read_frames(at, end, 64 << 10).map_err(failed("read frames"))? {
                 if entries.next().is_none_or(|entry| entry.frame != frame) {
-                    return Err(wrong(format!("frame {} reads otherwise than it was appended", frame.log_id())));
+                    return Err(wrong(format!("frame {} differs from the appended frame", frame.log_id())));
                 }
                 at = at.next();
             }
@@ -98,85 +114,83 @@ impl Pair {
         Ok(())
     }
 
-    /// Commits up to `upto` of the leader's entries, which are durable there.
+    /// Commits the first `upto` entries of the leader's log.
     pub fn commit(&mut self, upto: usize) {
         let log = &self.nodes[self.leader].log;
         let upto = upto.min(log.len());
-        if upto > self.truth.len() {
-            self.truth.extend_from_slice(&log[self.truth.len()..upto]);
+        if upto > self.committed_log.len() {
+            self.committed_log.extend_from_slice(&log[self.committed_log.len()..upto]);
         }
         for node in &self.nodes {
-            node.promise.lock().truth.clone_from(&self.truth);
+            node.promise.lock().committed_log.clone_from(&self.committed_log);
         }
     }
 
-    /// How many of a node's entries are known committed.
+    /// The number of committed entries in a node's log.
     #[must_use]
     pub fn committed_on(&self, node: usize) -> usize {
-        common(&self.truth, &self.nodes[node].log)
+        common(&self.committed_log, &self.nodes[node].log)
     }
 
     /// Applies up to `most` more committed entries on a node.
-    pub fn apply(&mut self, node: usize, most: usize) -> Result<(), Stop> {
+    pub fn apply(&mut self, node: usize, most: usize) -> Result<(), Failure> {
         let upto = self.committed_on(node).min(self.nodes[node].applied.saturating_add(most));
         self.nodes[node].apply(upto)
     }
 
-    /// Whether a node may lead: it has all that is committed.
+    /// Whether a node has all committed entries, and so may be elected.
     #[must_use]
     pub fn may_lead(&self, node: usize) -> bool {
-        self.committed_on(node) == self.truth.len()
+        self.committed_on(node) == self.committed_log.len()
     }
 
-    /// A node begins to lead a new term, with a blank entry. What it had not applied it applies at leisure.
-    pub fn elect(&mut self, node: usize) -> Result<(), Stop> {
+    /// Makes a node the leader of a new term, which starts with a blank entry. The node may still have unapplied
+    /// entries.
+    pub fn elect(&mut self, node: usize) -> Result<(), Failure> {
         assert!(self.may_lead(node));
         self.nodes.iter_mut().for_each(Node::drop_staged);
         self.leader = node;
         self.term += 1;
         let vote = Vote { term: Term(self.term), node: Some(RaftId(node as u64 + 1)), committed: true };
         self.leader().vote(vote)?;
-        // Nobody takes frames of a term before its vote says so.
+        // A node saves a vote for a term before it appends frames of that term.
         self.follower().vote(vote)?;
         self.send_other(FrameKind::Blank, Vec::new())
     }
 
-    /// Seeds the follower from the leader; `between` runs between the chunks.
-    pub fn seed(&mut self, between: &mut dyn FnMut(&mut Self, u32) -> Result<(), Stop>) -> Result<(), Stop> {
-        self.seed_cut(u32::MAX, between)
-    }
-
-    /// As [`Self::seed`], but the stream is cut behind each `pieces`, at least two, and goes on from there; and what was verified goes on
-    /// once more, with what was committed since. With [`u32::MAX`] there is one stream, and nothing more.
-    pub fn seed_cut(
+    /// Seeds the follower from the leader, and calls `between` after each chunk.
+    ///
+    /// Unless `pieces` is [`u32::MAX`], the stream is interrupted and resumed after every `pieces` chunks. It then
+    /// resumes once more after verification, with a newly committed entry.
+    pub fn seed(
         &mut self,
         pieces: u32,
-        between: &mut dyn FnMut(&mut Self, u32) -> Result<(), Stop>,
-    ) -> Result<(), Stop> {
-        // The first piece may only say again that the pages are complete.
+        between: &mut dyn FnMut(&mut Self, u32) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        // The first chunk of a resumed stream may only repeat that the pages are complete.
         assert!(pieces > 1);
-        let cut = pieces < u32::MAX;
+        let interrupts = pieces < u32::MAX;
         let leader = self.leader;
-        // So that the stream is not behind what the follower has applied.
+        // The seed must not be older than the follower's applied state.
         self.apply(leader, usize::MAX)?;
         self.leader().readers.clear();
         self.leader().checkpoint()?;
-        let mut source = self.leader().engine().seed_source(u64::MAX).map_err(disk("seed source"))?;
-        let mut receiver = self.follower().engine().seed_receiver().map_err(disk("seed receiver"))?;
+        let mut source = self.leader().engine().seed_source(u64::MAX).map_err(failed("seed source"))?;
+        let mut receiver = self.follower().engine().seed_receiver().map_err(failed("seed receiver"))?;
         let mut chunks = 0;
         let mut count = 0;
-        self.follower().does("seed");
-        let mut again = cut;
+        self.follower().set_activity("seed");
+        let mut again = interrupts;
         loop {
-            source = if cut { source.frames_beside() } else { source };
-            while let Some(chunk) = source.next(32 << 10).map_err(disk("seed source"))? {
+            source = if interrupts { source.frames_beside() } else { source };
+            while let Some(chunk) = source.next(32 << 10).map_err(failed("seed source"))? {
                 if let SeedChunk::Done { last, .. } = &chunk {
                     count = last.map_or(0, |last| last.index.0 as usize + 1);
                 }
-                receiver.feed(chunk).map_err(disk("seed"))?;
+                receiver.feed(chunk).map_err(failed("seed"))?;
                 between(self, chunks)?;
                 chunks += 1;
-                if cut && chunks.is_multiple_of(pieces) {
+                if interrupts && chunks.is_multiple_of(pieces) {
                     break;
                 }
             }
@@ -184,7 +198,7 @@ impl Pair {
                 if !std::mem::take(&mut again) {
                     break;
                 }
-                receiver = receiver.verify().and_then(VerifiedSeed::reopen).map_err(disk("reopen"))?;
+                receiver = receiver.verify().and_then(VerifiedSeed::reopen).map_err(failed("reopen"))?;
                 self.send_other(FrameKind::Blank, Vec::new())?;
                 self.commit(usize::MAX);
                 self.apply(leader, usize::MAX)?;
@@ -192,7 +206,7 @@ impl Pair {
             }
             drop(source);
             let resume = receiver.resume().ok_or_else(|| wrong("nothing was received".to_owned()))?;
-            source = self.leader().engine().resume_seed_source(resume, u64::MAX).map_err(disk("resume"))?;
+            source = self.leader().engine().resume_seed_source(resume, u64::MAX).map_err(failed("resume"))?;
         }
         drop(source);
         let old = self.follower().log.clone();
@@ -200,23 +214,23 @@ impl Pair {
         if common(&log, &old) == count {
             log.extend_from_slice(&old[count..]);
         }
-        let new = Remains { at_least: log.len(), log: log.clone(), checkpointed: 0, applied: count };
+        let new = PermittedLog { at_least: log.len(), log: log.clone(), checkpointed: 0, applied: count };
         {
             let mut promise = self.follower().promise.lock();
-            promise.remains.push(new.clone());
+            promise.permitted.push(new.clone());
             promise.purged = promise.purged.max(count);
         }
-        let applied = receiver.finish().map_err(disk("finish seeding"))?;
+        let applied = receiver.finish().map_err(failed("finish seeding"))?;
         if applied.log_id.map_or(0, |id| id.index.0 as usize + 1) != count {
             return Err(wrong(format!("seeded up to {:?}, not {count}", applied.log_id)));
         }
-        self.follower().promise.lock().remains = vec![new];
-        self.follower().becomes(log, count);
+        self.follower().promise.lock().permitted = vec![new];
+        self.follower().reset_model(log, count);
         self.follower().check()
     }
 
-    /// The power of a node goes and comes back; `again` lets it go once more within recovery, after so many operations.
-    pub fn power_cut(&mut self, node: usize, choice: CrashChoice, again: Option<u64>) -> Result<(), Stop> {
+    /// Cuts a node's power and recovers it. With `again`, the power also fails after that many operations of recovery.
+    pub fn power_cut(&mut self, node: usize, choice: CrashChoice, again: Option<u64>) -> Result<(), Failure> {
         let node = &mut self.nodes[node];
         node.power_cut(choice);
         if let Some(operations) = again {
@@ -228,15 +242,15 @@ impl Pair {
                     node.power_cut(choice);
                     node.open()?;
                 }
-                Err(stop) => return Err(stop),
+                Err(failure) => return Err(failure),
             }
             node.power_cut(choice);
         }
         node.open()
     }
 
-    /// Commits, replicates and applies everything, and proves that the nodes are equal, down to the files.
-    pub fn finish(&mut self) -> Result<(), Stop> {
+    /// Commits, replicates and applies everything, then checks that the nodes and their data files are identical.
+    pub fn finish(&mut self) -> Result<(), Failure> {
         self.send(true)?;
         let all = self.leader().log.len();
         self.commit(all);
@@ -249,8 +263,8 @@ impl Pair {
             self.nodes[node].readers.clear();
             self.nodes[node].check()?;
             self.nodes[node].checkpoint()?;
-            // Once more: now the pages come from the file.
-            self.nodes[node].check().map_err(|stop| stop.context("after a checkpoint"))?;
+            // This time the pages come from the data file.
+            self.nodes[node].check().map_err(|failure| failure.context("after a checkpoint"))?;
         }
         let [one, other] = &self.nodes;
         if one.applied != all || one.engine().applied() != other.engine().applied() {
@@ -261,8 +275,8 @@ impl Pair {
         }
         for node in &mut self.nodes {
             node.close();
-            let report = calamus_engine::offline::check_directory(&node.door, &node.place, &mut |_| {})
-                .map_err(disk("check the directory"))?;
+            let report = calamus_engine::offline::check_directory(&node.disk, &node.directory, &mut |_| {})
+                .map_err(failed("check the directory"))?;
             if !report.is_clean() {
                 return Err(wrong(format!("the directory is not clean: {report:?}")));
             }

@@ -1,8 +1,14 @@
-//! What the engine is compared with: a plain map a tree, and the log of what changed it.
+//! The model that the engine is compared with: one map per tree, and a log.
 //!
-//! Every log entry carries the whole state after it, so the state at any index is at hand, whatever a crash leaves.
+//! Every log entry carries the whole state after it, so a test can check any prefix of the log that a crash leaves.
+//!
+//! The fuzz target `operations` compiles this folder too, so it may depend only on the engine and on `bytes`.
+
+pub mod generator;
+pub mod operation;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,150 +16,114 @@ use calamus_engine::ids::{LogId, TxnId};
 use calamus_engine::journal::frame::{Frame, FrameKind};
 use calamus_engine::{ReadTxn, TreeKind};
 
-/// What a tree should hold under a key.
-#[derive(Clone, PartialEq, Eq)]
+/// The expected content of a key.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Item {
-    /// The transaction that wrote it.
+    /// The last transaction that changed it.
     pub version: TxnId,
-    /// The value.
-    pub value: Arc<[u8]>,
+    /// Exactly one value in a plain tree.
+    pub values: BTreeSet<Bytes>,
 }
 
-/// A tree as a plain map.
-pub type Tree = BTreeMap<Vec<u8>, Item>;
+impl Item {
+    fn is(&self, version: TxnId, value: &[u8]) -> bool {
+        self.version == version && self.values.contains(value)
+    }
+}
 
-/// What a multi-value tree should hold under a key.
+/// The expected content of a tree.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Held {
-    /// The transaction that last added or removed a value.
-    pub version: TxnId,
-    /// The values.
-    pub values: BTreeSet<Vec<u8>>,
+pub struct Tree {
+    pub kind: TreeKind,
+    pub items: BTreeMap<Bytes, Item>,
 }
 
-/// A multi-value tree as a plain map.
-pub type ManyTree = BTreeMap<Vec<u8>, Held>;
-
-/// The whole state at some point of the log.
+/// The whole state at one position of the log.
 #[derive(Clone, Default)]
 pub struct State {
     /// The newest transaction.
     pub txn_id: TxnId,
-    /// All plain trees, by name.
-    pub trees: BTreeMap<String, Tree>,
-    /// All multi-value trees, by name.
-    pub many: BTreeMap<String, ManyTree>,
+    /// The trees by name. States share the unchanged ones.
+    pub trees: BTreeMap<String, Arc<Tree>>,
     /// The membership, and the entry that set it.
     pub membership: Option<(LogId, Bytes)>,
 }
 
 impl State {
-    /// Compares all that a snapshot shows with this state: trees, keys in both directions, versions, values.
+    fn item(&self, tree: &str, key: &[u8]) -> Option<&Item> {
+        self.trees.get(tree)?.items.get(key)
+    }
+
+    /// Compares a snapshot with this state: trees, keys in both directions, versions and values.
     ///
     /// # Errors
-    /// The first difference, in words; a page that cannot be read is one.
+    /// Describes the first difference or read error.
     pub fn compare(&self, read: &ReadTxn) -> Result<(), String> {
         if read.txn_id() != self.txn_id {
             return Err(format!("the snapshot is of txn {}, and should be of txn {}", read.txn_id(), self.txn_id));
         }
         let found = read.list_trees().map_err(|error| error.to_string())?;
-        let found: BTreeSet<_> =
-            found.into_iter().map(|tree| (tree.name, tree.kind as u8, tree.entries, tree.values)).collect();
-        let plain =
-            self.trees.iter().map(|(name, tree)| (name.clone(), TreeKind::Plain as u8, count(tree), count(tree)));
-        let many = self.many.iter().map(|(name, tree)| {
-            let values = tree.values().map(|held| held.values.len() as u64).sum();
-            (name.clone(), TreeKind::Multi as u8, count(tree), values)
-        });
-        let expected: BTreeSet<_> = plain.chain(many).collect();
+        let found: BTreeMap<_, _> =
+            found.iter().map(|tree| (&tree.name, (tree.kind, tree.entries, tree.values))).collect();
+        let summary = |tree: &Tree| {
+            (tree.kind, tree.items.len() as u64, tree.items.values().map(|item| item.values.len() as u64).sum())
+        };
+        let expected: BTreeMap<_, _> = self.trees.iter().map(|(name, tree)| (name, summary(tree))).collect();
         if found != expected {
-            return Err(format!("the trees (name, kind, keys, values) are {found:?} and should be {expected:?}"));
+            return Err(format!("the trees (kind, keys, values) are {found:?} and should be {expected:?}"));
         }
-        for (name, tree) in &self.many {
-            compare_many(read, name, tree).map_err(|what| format!("tree {name:?}: {what}"))?;
-        }
-        for (name, tree) in &self.trees {
-            compare_tree(read, name, tree).map_err(|what| format!("tree {name:?}: {what}"))?;
-        }
-        Ok(())
+        self.trees.iter().try_for_each(|(name, tree)| {
+            let compare = if tree.kind == TreeKind::Plain { compare_plain } else { compare_multi };
+            compare(read, name, tree).map_err(|what| format!("tree {name:?}: {what}"))
+        })
     }
 }
 
-fn count<K, V>(tree: &BTreeMap<K, V>) -> u64 {
-    tree.len() as u64
+fn compare_multi(read: &ReadTxn, name: &str, tree: &Tree) -> Result<(), Box<dyn Error>> {
+    let mut keys = read.keys(name)?.ok_or("it is listed but cannot be opened")?;
+    for (key, item) in &tree.items {
+        require(keys.next()? && keys.key() == key, key, "is missing")?;
+        require(keys.version() == item.version, key, "has the wrong version")?;
+        let mut values = keys.values()?;
+        for value in &item.values {
+            require(values.next()? && values.value() == value, key, "lacks a value")?;
+        }
+        require(!values.next()?, key, "has an extra value")?;
+        for value in item.values.iter().rev() {
+            require(values.previous()? && values.value() == value, key, "lacks a value in a backward scan")?;
+        }
+    }
+    if keys.next()? { require(false, keys.key(), "should not exist") } else { Ok(()) }
 }
 
-fn compare_many(read: &ReadTxn, name: &str, tree: &ManyTree) -> Result<(), String> {
-    let text = |error: calamus_engine::btree::ReadError| error.to_string();
-    let mut keys = read.keys(name).map_err(text)?.ok_or("it is listed and cannot be opened")?;
-    for (key, held) in tree {
-        if !keys.next().map_err(text)? || keys.key() != key {
-            return Err(format!("the key {} is missing", short(key)));
-        }
-        if keys.version() != held.version {
-            return Err(format!("{} has version {}, not {}", short(key), keys.version(), held.version));
-        }
-        let mut values = keys.values().map_err(text)?;
-        for value in &held.values {
-            if !values.next().map_err(text)? || values.value() != value {
-                return Err(format!("the value {} of {} is missing", short(value), short(key)));
-            }
-        }
-        if values.next().map_err(text)? {
-            return Err(format!("{} has the value {}, which should not be there", short(key), short(values.value())));
-        }
-        for value in held.values.iter().rev() {
-            if !values.previous().map_err(text)? || values.value() != value {
-                return Err(format!("going back, the value {} of {} is not met", short(value), short(key)));
-            }
-        }
+fn compare_plain(read: &ReadTxn, name: &str, tree: &Tree) -> Result<(), Box<dyn Error>> {
+    let mut cursor = read.cursor(name)?.ok_or("it is listed but cannot be opened")?;
+    let mut found = cursor.first()?;
+    for (key, item) in &tree.items {
+        require(found && cursor.key() == key, key, "is missing")?;
+        require(item.is(cursor.version(), &cursor.value().to_vec()?), key, "has the wrong version or value")?;
+        found = cursor.next()?;
     }
-    if keys.next().map_err(text)? {
-        return Err(format!("the key {} should not be there", short(keys.key())));
+    if found {
+        return require(false, cursor.key(), "should not exist");
     }
-    Ok(())
+    found = cursor.last()?;
+    for (key, item) in tree.items.iter().rev() {
+        require(found && cursor.key() == key, key, "is missing in a backward scan")?;
+        require(item.is(cursor.version(), &cursor.value().to_vec()?), key, "differs in a backward scan")?;
+        found = cursor.previous()?;
+    }
+    if found { require(false, cursor.key(), "appears only in a backward scan") } else { Ok(()) }
 }
 
-fn compare_tree(read: &ReadTxn, name: &str, tree: &Tree) -> Result<(), String> {
-    let text = |error: calamus_engine::btree::ReadError| error.to_string();
-    let mut cursor = read.cursor(name).map_err(text)?.ok_or("it is listed and cannot be opened")?;
-    let mut there = cursor.first().map_err(text)?;
-    for (key, item) in tree {
-        if !there {
-            return Err(format!("the key {} is missing", short(key)));
-        }
-        if cursor.key() != key {
-            return Err(format!("the key {} stands where {} should", short(cursor.key()), short(key)));
-        }
-        if cursor.version() != item.version {
-            return Err(format!("{} has version {}, not {}", short(key), cursor.version(), item.version));
-        }
-        if cursor.value().to_vec().map_err(text)? != *item.value {
-            return Err(format!("{} has another value", short(key)));
-        }
-        there = cursor.next().map_err(text)?;
-    }
-    if there {
-        return Err(format!("the key {} should not be there", short(cursor.key())));
-    }
-    there = cursor.last().map_err(text)?;
-    for key in tree.keys().rev() {
-        if !there || cursor.key() != key {
-            return Err(format!("going back, {} is not met", short(key)));
-        }
-        there = cursor.previous().map_err(text)?;
-    }
-    Ok(())
-}
-
-/// A key for people: its first bytes and its length.
-fn short(key: &[u8]) -> String {
-    format!("{:02x?} of {} bytes", &key[..key.len().min(6)], key.len())
+fn require(holds: bool, key: &[u8], what: &str) -> Result<(), Box<dyn Error>> {
+    let start = &key[..key.len().min(6)];
+    if holds { Ok(()) } else { Err(format!("the key {start:02x?} of {} bytes {what}", key.len()).into()) }
 }
 
 /// An entry of the log, and the state after it.
 pub struct Entry {
-    /// As it is in every journal.
+    /// The frame, identical in every journal.
     pub frame: Frame,
     /// The state after it, if all entries before it are applied.
     pub state: Arc<State>,
@@ -162,7 +132,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// A record: executed on a state of txn `builds_on`, where it led to `after`.
+    /// A record that was executed on txn `builds_on` and produced the state `after`.
     #[must_use]
     pub fn record(frame: Frame, before: &Arc<State>, builds_on: TxnId, after: &State) -> Self {
         assert_eq!(frame.kind(), FrameKind::Record);
@@ -194,7 +164,7 @@ pub fn state_at(log: &[Arc<Entry>], count: usize) -> Arc<State> {
     count.checked_sub(1).map_or_else(Arc::default, |last| log[last].state.clone())
 }
 
-/// How many entries two logs have in common.
+/// The length of the common prefix of two logs.
 #[must_use]
 pub fn common(one: &[Arc<Entry>], other: &[Arc<Entry>]) -> usize {
     let same = |one: &Entry, other: &Entry| {

@@ -1,8 +1,6 @@
-//! Runs a workload once; before every operation that changes the disk of one node it looks at what a power cut there
-//! would leave, in many ways, or at what a kill would leave to the next process, and lets a node recover from it and
-//! go on.
+//! Runs a workload once. Before every change to one node's disk, it builds the images that a power cut or a kill could
+//! leave. A node must recover from each image and keep working.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,12 +8,10 @@ use calamus_engine::env::sim::SECTOR_BYTES;
 use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
 use calamus_engine::replica::FailPoints;
 use calamus_engine::{Engine, EngineOptions};
-use calamus_tests::boundary_disk::BoundaryDisk;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::promise::Promise;
-use calamus_tests::engine_driver::{Stop, disk, small_options, wrong};
-use calamus_tests::panic_message;
+use calamus_tests::engine_driver::{Failure, caught, failed, small_options, wrong};
 use parking_lot::Mutex;
 
 use super::images::{self, Bounds};
@@ -23,59 +19,57 @@ use super::steps::Steps;
 use super::tally::Tally;
 use super::workloads::Sizes;
 
-/// What happens at every operation.
+/// The fault to inject before every operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Search {
-    /// The power goes.
     PowerCuts,
-    /// The process is killed and started again, and then the power goes.
+    /// The process is killed and restarted, and then the power fails.
     Kills,
 }
 
-/// What is looked at.
+/// The parameters of an enumeration.
 #[derive(Clone)]
-pub struct Looks {
+pub struct CrashPlan {
     pub search: Search,
     pub bounds: Bounds,
-    /// What the disk writes whole or not at all, in bytes.
+    /// The disk's atomic write unit, in bytes.
     pub unit_bytes: usize,
-    /// For what is drawn: sizes of the workload, subsets, mixtures. 0 has the sizes that the workload names.
+    /// Seeds the value sizes, subsets and mixtures. With 0, the workload uses its nominal sizes.
     pub seed: u64,
     pub tally: Arc<Tally>,
-    /// Nothing is looked at any more when so many disks were tried, by all who share the tally.
-    pub enough: u64,
+    /// The enumeration stops when the shared tally reaches this many images.
+    pub max_images: u64,
 }
 
-impl Looks {
+impl CrashPlan {
     pub fn new(search: Search) -> Self {
         let tally = Arc::default();
-        Self { search, bounds: Bounds::SHARE, unit_bytes: SECTOR_BYTES, seed: 0, tally, enough: u64::MAX }
+        Self { search, bounds: Bounds::SAMPLE, unit_bytes: SECTOR_BYTES, seed: 0, tally, max_images: u64::MAX }
     }
 }
 
-/// What was found.
 #[derive(Clone, Default, Debug)]
 pub struct Findings {
-    /// Operations of the disk, before each of which the power went.
+    /// The number of crash points.
     pub boundaries: u64,
-    /// Disks that were recovered from.
+    /// The number of images that were recovered.
     pub images: u64,
-    /// The first failure; nothing is looked at after it.
+    /// The first failure, which ends the enumeration.
     pub failure: Option<String>,
 }
 
-/// The disk of the node in question, and what it has promised.
+/// The disk and the promise of the node under test.
 pub struct Watched {
     pub sim: SimDisk,
     pub promise: Arc<Mutex<Promise>>,
     pub options: EngineOptions,
-    looks: Looks,
+    plan: CrashPlan,
     findings: Mutex<Findings>,
-    /// And the step of the operation that comes next.
+    /// Also holds the step of the previous operation.
     steps: Mutex<(Steps, &'static str)>,
 }
 
-/// Small segments, so that a short life recycles them; memory for few frames, so that the disk is read.
+/// Small segments, so that a short workload recycles them. A small cache, so that frames are read from disk.
 pub fn options(fail_points: FailPoints) -> EngineOptions {
     let mut options = small_options();
     options.fail_points = fail_points;
@@ -85,26 +79,15 @@ pub fn options(fail_points: FailPoints) -> EngineOptions {
 }
 
 impl Watched {
-    /// An empty disk.
-    pub fn new(fail_points: FailPoints, looks: Looks) -> Arc<Self> {
-        Self::of(SimDisk::with_unit(11, looks.unit_bytes), Promise::unborn(), fail_points, looks)
-    }
-
-    /// A disk with something on it.
-    pub fn of(sim: SimDisk, promise: Promise, fail_points: FailPoints, looks: Looks) -> Arc<Self> {
-        let promise = Arc::new(Mutex::new(promise));
+    /// Returns `node` with a hook that injects a crash before every operation.
+    pub fn attach(node: Node, plan: CrashPlan) -> (Arc<Self>, Node) {
+        let (sim, promise, options) = (node.sim.clone(), node.promise.clone(), node.options);
         let steps = Mutex::new((Steps::default(), "start"));
-        Arc::new(Self { sim, promise, options: options(fail_points), looks, findings: Mutex::default(), steps })
+        let watched = Arc::new(Self { sim, promise, options, plan, findings: Mutex::default(), steps });
+        (watched.clone(), node.with_hook(Arc::new(move |operation, path| watched.crash_before(operation, path))))
     }
 
-    /// The door that lets the power go before every operation.
-    pub fn door(self: &Arc<Self>) -> Arc<dyn Disk> {
-        let watched = self.clone();
-        let hook = move |operation: &'static str, path: &Path| watched.look(operation, path);
-        Arc::new(BoundaryDisk::new(Arc::new(self.sim.clone()), Arc::new(hook)))
-    }
-
-    fn look(&self, operation: &str, path: &Path) {
+    fn crash_before(&self, operation: &str, path: &Path) {
         let boundary = {
             let mut findings = self.findings.lock();
             if findings.failure.is_some() {
@@ -113,13 +96,13 @@ impl Watched {
             findings.boundaries += 1;
             findings.boundaries
         };
-        match self.looks.search {
-            Search::PowerCuts => self.look_at_power_cuts(operation, path, boundary),
-            Search::Kills => self.look_at_kills(operation, path, boundary),
+        match self.plan.search {
+            Search::PowerCuts => self.try_power_cuts(operation, path, boundary),
+            Search::Kills => self.try_kills(operation, path, boundary),
         }
     }
 
-    /// Notes a failure; `false` says that it was one.
+    /// Records the result for one image. Returns whether it passed.
     fn note(&self, what: &str, result: Result<(), String>) -> bool {
         let mut findings = self.findings.lock();
         findings.images += 1;
@@ -127,46 +110,43 @@ impl Watched {
         findings.failure.is_none()
     }
 
-    /// The disks that the operations so far may leave count for the step that the last one of them was of.
-    fn look_at_power_cuts(&self, operation: &str, path: &Path, boundary: u64) {
+    /// The images count towards the step of the previous operation, which produced them.
+    fn try_power_cuts(&self, operation: &str, path: &Path, boundary: u64) {
         let promise = self.promise.lock().clone();
         let step = {
             let mut steps = self.steps.lock();
-            let next = steps.0.next(operation, path, promise.doing);
+            let next = steps.0.next(operation, path, promise.activity);
             std::mem::replace(&mut steps.1, next)
         };
-        let (tally, promised) = (&self.looks.tally, promise.hash());
-        if tally.tried() >= self.looks.enough {
+        let (tally, promised) = (&self.plan.tally, promise.hash());
+        if tally.tried() >= self.plan.max_images {
             return;
         }
         tally.boundary(step);
         let pending = self.sim.pending();
-        let seed = self.looks.seed.rotate_left(32) ^ boundary;
-        for kept in images::kept(&pending, &self.looks.bounds, seed) {
+        let seed = self.plan.seed.rotate_left(32) ^ boundary;
+        for kept in images::kept(&pending, &self.plan.bounds, seed) {
             let image = images::image(&self.sim, &pending, &kept);
             if !tally.is_new(step, image.image_hash(), promised) {
                 continue;
             }
-            let result = caught(|| recover(image, promise.clone(), self.options)?.go_on(boundary.is_multiple_of(2)));
+            let result =
+                caught(|| recover(image, promise.clone(), self.options)?.check_still_works(boundary.is_multiple_of(2)));
             let place = path.display();
-            let what = || {
-                format!(
-                    "the power goes before operation {boundary} ({operation} of {place}), in {step}, units of {}: of {} \
-                     pending operations is left {kept:?}",
-                    self.looks.unit_bytes,
-                    pending.len()
-                )
-            };
-            if !self.note(&what(), result) {
+            let (unit, count) = (self.plan.unit_bytes, pending.len());
+            let what = format!(
+                "power cut before operation {boundary} ({operation} of {place}), in {step}, units of {unit}: \
+                 kept {kept:?} of {count} pending operations"
+            );
+            if !self.note(&what, result) {
                 return;
             }
         }
     }
 
-    /// The process is killed, where the sync that comes next has failed or not. The next one opens what it finds there,
-    /// and from then on that is promised: openraft counts what it is told is durable, and clients are answered. Then the
-    /// power goes.
-    fn look_at_kills(&self, operation: &str, path: &Path, boundary: u64) {
+    /// Kills the process, optionally after a failed sync, restarts it, and then cuts the power. Everything that the
+    /// restarted process read must survive, because openraft treats it as durable and responds to clients.
+    fn try_kills(&self, operation: &str, path: &Path, boundary: u64) {
         for failed_sync in [false, true] {
             if failed_sync && operation != "sync" {
                 continue;
@@ -182,14 +162,15 @@ impl Watched {
                 let result = caught(|| {
                     if failed_sync {
                         image.fail_next_sync();
-                        let file = image.open(path, OpenMode::Write).map_err(disk("open"))?;
-                        file.sync_data().expect_err("told to fail");
+                        let file = image.open(path, OpenMode::Write).map_err(failed("open"))?;
+                        file.sync_data().expect_err("the failure is injected");
                     }
                     let opened = recover(image, promise, self.options)?;
                     let mut promise = opened.promise.lock().clone();
                     promise.created = true;
-                    promise.remains[0].applied = opened.applied;
-                    recover(opened.sim.crash(choice), promise, self.options)?.go_on(boundary.is_multiple_of(2))
+                    promise.permitted[0].applied = opened.applied;
+                    recover(opened.sim.crash(choice), promise, self.options)?
+                        .check_still_works(boundary.is_multiple_of(2))
                 });
                 if !self.note(&what, result) {
                     return;
@@ -198,10 +179,10 @@ impl Watched {
         }
     }
 
-    /// Ends the enumeration: the workload's own failure is one too. What the last operation left is looked at.
+    /// Injects a last crash after the final operation. A failure of the workload itself also counts.
     pub fn finish(&self, done: Result<(), String>) -> Findings {
         if done.is_ok() {
-            self.look("end", Path::new("/"));
+            self.crash_before("end", Path::new("/"));
         }
         let mut findings = self.findings.lock().clone();
         if let (None, Err(what)) = (&findings.failure, done) {
@@ -211,50 +192,24 @@ impl Watched {
     }
 }
 
-/// Opens what is left on a disk, or begins anew where nothing was promised.
-pub fn recover(image: SimDisk, promise: Promise, options: EngineOptions) -> Result<Node, Stop> {
-    let door: Arc<dyn Disk> = Arc::new(image.clone());
-    let exists = Engine::exists(&*door, Path::new("/db")).map_err(disk("look"))?;
+/// Opens an image, or creates the database again if it was never promised.
+pub fn recover(image: SimDisk, promise: Promise, options: EngineOptions) -> Result<Node, Failure> {
+    let mut node = Node::new(&image, options);
+    let exists = Engine::exists(&image, &node.directory).map_err(failed("find the database"))?;
     if !exists && promise.created {
         return Err(wrong("the database is gone"));
     }
-    let promise = Arc::new(Mutex::new(promise));
-    if !exists {
-        return Node::create(image, door, 1, options, promise);
-    }
-    let mut node = Node::closed(image, door, options, promise);
-    node.open()?;
-    Ok(node)
-}
-
-/// A panic is a failure like any other.
-pub fn caught(work: impl FnOnce() -> Result<(), Stop>) -> Result<(), String> {
-    match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(done) => done.map_err(|stop| stop.to_string()),
-        Err(panic) => Err(panic_message(&*panic)),
-    }
+    *node.promise.lock() = promise;
+    if exists { node.open().map(|()| node) } else { node.create(1) }
 }
 
 /// A workload for a pair of nodes.
-pub type Workload = fn(&mut Pair, &mut Sizes) -> Result<(), Stop>;
+pub type Workload = fn(&mut Pair, &mut Sizes) -> Result<(), Failure>;
 
-/// Runs a workload with the power going, or the process ending, at every operation of one node, from its creation on.
-pub fn enumerate(workload: Workload, node: usize, fail_points: FailPoints, looks: Looks) -> Findings {
-    let mut sizes = Sizes::new(looks.seed);
-    let watched = Watched::new(fail_points, looks);
-    let done = caught(|| {
-        let in_question = Node::create(
-            watched.sim.clone(),
-            watched.door(),
-            node as u64 + 1,
-            watched.options,
-            watched.promise.clone(),
-        )?;
-        let sim = SimDisk::new(12);
-        let promise = Arc::new(Mutex::new(Promise::unborn()));
-        let other = Node::create(sim.clone(), Arc::new(sim), 2 - node as u64, options(FailPoints::default()), promise)?;
-        let nodes = if node == 0 { [in_question, other] } else { [other, in_question] };
-        workload(&mut Pair::new(nodes), &mut sizes)
-    });
-    watched.finish(done)
+/// Runs a workload, and injects a crash before every operation of one node, starting with its creation.
+pub fn enumerate(workload: Workload, node: usize, fail_points: FailPoints, plan: CrashPlan) -> Findings {
+    let mut sizes = Sizes::new(plan.seed);
+    let sim = SimDisk::with_unit(11, plan.unit_bytes);
+    let (watched, tested) = Watched::attach(Node::new(&sim, options(fail_points)), plan);
+    watched.finish(caught(|| workload(&mut Pair::around(tested, node)?, &mut sizes)))
 }

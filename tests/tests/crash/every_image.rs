@@ -1,21 +1,23 @@
-//! The long run: whole lives and recovery, both sizes of a disk's sectors, round after round with other sizes and other
-//! draws, until enough disks were tried. Without a number it is one round of a share of them, for CI.
+//! Power cuts at every operation of each workload and of recovery, with both sector sizes.
+//!
+//! By default it runs one round with a sample of the images. With `CALAMUS_CRASH_IMAGES`, it runs rounds with new seeds
+//! until it has tried that many images. `CALAMUS_CRASH_SEED` sets the first seed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use calamus_engine::env::sim::{LARGE_SECTOR_BYTES, SECTOR_BYTES};
 use calamus_engine::replica::FailPoints;
+use calamus_tests::engine_driver::env_number;
 use parking_lot::Mutex;
 
-use super::enumerate::{Findings, Looks, Search, enumerate};
+use super::enumerate::{CrashPlan, Findings, Search, enumerate};
 use super::images::Bounds;
 use super::{recovery, workloads};
 
-/// A life, lived with the power going at every operation.
-type Run = fn(Looks) -> Findings;
+type Run = fn(CrashPlan) -> Findings;
 
-/// One life on one disk.
+/// One workload with one sector size.
 #[derive(Clone, Copy)]
 struct Job {
     name: &'static str,
@@ -25,22 +27,17 @@ struct Job {
 
 fn jobs() -> Vec<Job> {
     let lives: [(&'static str, Run); 4] = [
-        ("leader", |looks| enumerate(workloads::leader, 0, FailPoints::default(), looks)),
-        ("follower", |looks| enumerate(workloads::follower, 1, FailPoints::default(), looks)),
-        ("seeded node", |looks| enumerate(workloads::seeded, 1, FailPoints::default(), looks)),
+        ("leader", |plan| enumerate(workloads::leader, 0, FailPoints::default(), plan)),
+        ("follower", |plan| enumerate(workloads::follower, 1, FailPoints::default(), plan)),
+        ("seeded node", |plan| enumerate(workloads::seeded, 1, FailPoints::default(), plan)),
         ("recovery", recovery::enumerate_recovery),
     ];
     let units = [SECTOR_BYTES, LARGE_SECTOR_BYTES];
     units.into_iter().flat_map(|unit_bytes| lives.map(|(name, run)| Job { name, unit_bytes, run })).collect()
 }
 
-fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?} and should be a number")))
-}
-
-/// Runs all jobs once, on all processors; the first failure comes back.
-fn round(looks: &Looks) -> Option<String> {
+/// Runs all jobs once, on all processors. Returns the first failure.
+fn round(plan: &CrashPlan) -> Option<String> {
     let (jobs, next, failure) = (jobs(), AtomicUsize::new(0), Mutex::new(None));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -49,7 +46,7 @@ fn round(looks: &Looks) -> Option<String> {
                 while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed))
                     && failure.lock().is_none()
                 {
-                    let found = (job.run)(Looks { unit_bytes: job.unit_bytes, ..looks.clone() });
+                    let found = (job.run)(CrashPlan { unit_bytes: job.unit_bytes, ..plan.clone() });
                     if let Some(what) = found.failure {
                         failure.lock().get_or_insert(format!("{}: {what}", job.name));
                     }
@@ -61,19 +58,19 @@ fn round(looks: &Looks) -> Option<String> {
 }
 
 #[test]
-fn every_image_opens_holds_what_was_promised_and_goes_on() {
+fn every_image_recovers_all_acknowledged_writes() {
     let started = std::time::Instant::now();
-    let (wanted, first) = (number("CALAMUS_CRASH_IMAGES"), number("CALAMUS_CRASH_SEED").unwrap_or(0));
-    let bounds = if wanted.is_some() { Bounds::FULL } else { Bounds::SHARE };
+    let (wanted, first) = (env_number("CALAMUS_CRASH_IMAGES"), env_number("CALAMUS_CRASH_SEED").unwrap_or(0));
+    let bounds = if wanted.is_some() { Bounds::FULL } else { Bounds::SAMPLE };
     let tally = Arc::default();
-    let looks = Looks { bounds, tally: Arc::clone(&tally), ..Looks::new(Search::PowerCuts) };
+    let plan = CrashPlan { bounds, tally: Arc::clone(&tally), ..CrashPlan::new(Search::PowerCuts) };
     let mut seed = first;
     loop {
-        let looks = Looks { seed, enough: wanted.unwrap_or(u64::MAX), ..looks.clone() };
-        if let Some(what) = round(&looks) {
+        let plan = CrashPlan { seed, max_images: wanted.unwrap_or(u64::MAX), ..plan.clone() };
+        if let Some(what) = round(&plan) {
             let wanted = wanted.map_or(String::new(), |wanted| format!("CALAMUS_CRASH_IMAGES={wanted} "));
             panic!(
-                "{what}\nafter {} disks; run it again: {wanted}CALAMUS_CRASH_SEED={seed} cargo test --release -p \
+                "{what}\nafter {} images; run it again: {wanted}CALAMUS_CRASH_SEED={seed} cargo test --release -p \
                  calamus-tests --test crash every_image",
                 tally.tried(),
             );
@@ -90,5 +87,5 @@ fn every_image_opens_holds_what_was_promised_and_goes_on() {
         started.elapsed()
     );
     let all = tally.tried();
-    assert!(wanted.is_some_and(|wanted| wanted < 1_000) || all > 1_000, "only {all} disks");
+    assert!(wanted.is_some_and(|wanted| wanted < 1_000) || all > 1_000, "only {all} images");
 }

@@ -1,57 +1,47 @@
-//! Calls that fail, once, somewhere in a life; then the power goes, or the process ends. The failure is named, a failed
-//! sync is never tried again into success, and the next process finds all that was acknowledged.
+//! One disk call fails during a workload, and a power cut or a kill follows. The error must name the file, a failed
+//! sync must never succeed on retry, and the next process must find all acknowledged writes.
 
 use std::sync::Arc;
 
 use calamus_engine::Vote;
 use calamus_engine::env::sim::{Call, LARGE_SECTOR_BYTES, SECTOR_BYTES};
-use calamus_engine::env::{CrashChoice, Disk, Fault, SimDisk, Trouble};
+use calamus_engine::env::{CrashChoice, Fault, SimDisk, Trouble};
 use calamus_engine::ids::{RaftId, Term};
 use calamus_engine::journal::frame::FrameKind;
 use calamus_engine::replica::FailPoints;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::promise::Promise;
-use calamus_tests::engine_driver::{Stop, wrong};
+use calamus_tests::engine_driver::{Failure, caught, wrong};
 use parking_lot::Mutex;
 
-use super::enumerate::{Workload, caught, options, recover};
+use super::enumerate::{Workload, options, recover};
 use super::workloads::{self, Sizes};
 
-/// A life of a leader or a follower on a disk that fails, and how it ended.
+/// A finished run of a workload on a faulty disk.
 struct Life {
     sim: SimDisk,
     promise: Arc<Mutex<Promise>>,
     pair: Option<Pair>,
     node: usize,
-    ended: Result<(), Stop>,
+    ended: Result<(), Failure>,
 }
 
 fn live(workload: Workload, node: usize, sim: SimDisk) -> Life {
-    let promise = Arc::new(Mutex::new(Promise::unborn()));
-    let mut life = Life { sim: sim.clone(), promise: promise.clone(), pair: None, node, ended: Ok(()) };
-    let door: Arc<dyn Disk> = Arc::new(sim.clone());
-    let failing = match Node::create(sim, door, node as u64 + 1, options(FailPoints::default()), promise) {
-        Ok(failing) => failing,
-        Err(stop) => return Life { ended: Err(stop), ..life },
-    };
-    let plain = SimDisk::new(12);
-    let idle = Arc::new(Mutex::new(Promise::unborn()));
-    let other = Node::create(plain.clone(), Arc::new(plain), 2 - node as u64, options(FailPoints::default()), idle);
-    let other = other.expect("its disk does not fail");
-    let pair = life.pair.insert(Pair::new(if node == 0 { [failing, other] } else { [other, failing] }));
-    life.ended = workload(pair, &mut Sizes::new(0));
-    life
+    let tested = Node::new(&sim, options(FailPoints::default()));
+    let (promise, mut pair) = (tested.promise.clone(), None);
+    let ended = Pair::around(tested, node).and_then(|created| workload(pair.insert(created), &mut Sizes::new(0)));
+    Life { sim, promise, pair, node, ended }
 }
 
 impl Life {
-    /// What a failed sync stopped stays stopped: whatever the disk says from now on.
-    fn stays_stopped(&mut self, part: &str) -> Result<(), Stop> {
-        let (Err(stop), Some(pair)) = (&self.ended, &mut self.pair) else { return Ok(()) };
-        // A spare that could not be made is made anew, in a file of its own.
-        let part = if part == "journal" && !stop.0.contains(".seg") { "a spare" } else { part };
+    /// Checks that a file accepts no writes after a failed sync, even though the disk works again.
+    fn stays_stopped(&mut self, part: &str) -> Result<(), Failure> {
+        let (Err(failure), Some(pair)) = (&self.ended, &mut self.pair) else { return Ok(()) };
+        // A failed spare segment is replaced by a new file, so the journal may continue.
+        let part = if part == "journal" && !failure.0.contains(".seg") { "a spare" } else { part };
         let node = &mut pair.nodes[self.node];
-        // It failed while it was opened: then nothing runs.
+        // The failure happened during an open.
         if !node.is_open() {
             return Ok(());
         }
@@ -65,12 +55,12 @@ impl Life {
             _ => false,
         };
         if again(node) || again(node) {
-            return Err(wrong(format!("after {stop}, the {part} goes on")));
+            return Err(wrong(format!("after {failure}, the {part} still accepts writes")));
         }
         Ok(())
     }
 
-    /// The disks that the next process may find.
+    /// The images that the next process may find.
     fn left(&self, seed: u64) -> Vec<(String, SimDisk)> {
         let choices = [CrashChoice::LoseAll, CrashChoice::KeepAll, CrashChoice::Seeded(seed)];
         let mut left: Vec<_> = choices.map(|choice| (format!("{choice:?}"), self.sim.crash(choice))).into();
@@ -79,11 +69,11 @@ impl Life {
     }
 }
 
-/// Fails the calls of a kind one after the other, some of them; returns how many lives were lived and how many of them
-/// ended with the failure.
-fn fails(workload: Workload, node: usize, fault: Fault, part: &str, unit_bytes: usize) -> (u64, u64) {
+/// Runs the workload several times, and injects `fault` later each time. Returns the number of runs that reached the
+/// fault, and the number that it ended.
+fn inject(workload: Workload, node: usize, fault: Fault, part: &str, unit_bytes: usize) -> (u64, u64) {
     const LIVES: u64 = 5;
-    // Far enough between two of them that all of a life is covered, whatever its length.
+    // The stride spreads the faults over the whole workload.
     let stride = match fault {
         Fault::FailWrite | Fault::NoSpace => 13,
         _ => 4,
@@ -95,30 +85,30 @@ fn fails(workload: Workload, node: usize, fault: Fault, part: &str, unit_bytes: 
         let place = format!("{fault:?} of {part} after {} calls, units of {unit_bytes}", turn * stride);
         let mut life = live(workload, node, sim);
         if life.sim.faults_happened() == 0 {
-            life.ended.unwrap_or_else(|stop| panic!("{place}: nothing failed, and yet: {stop}"));
+            life.ended.unwrap_or_else(|failure| panic!("{place}: nothing failed, but the workload stopped: {failure}"));
             break;
         }
         lived += 1;
-        if let Err(stop) = &life.ended {
+        if let Err(failure) = &life.ended {
             ended += 1;
-            // The call by its name, and the file.
-            assert!(stop.0.contains("/db"), "{place}: {stop} does not say where");
+            assert!(failure.0.contains("/db"), "{place}: {failure} does not name the file");
         }
         if fault == Fault::FailSync {
-            life.stays_stopped(part).unwrap_or_else(|stop| panic!("{place}: {stop}"));
+            life.stays_stopped(part).unwrap_or_else(|failure| panic!("{place}: {failure}"));
         }
         let promise = life.promise.lock().clone();
         for (what, image) in life.left(turn) {
             let promise = promise.clone();
-            let goes_on = caught(|| recover(image, promise, options(FailPoints::default()))?.go_on(turn % 2 == 0));
-            goes_on.unwrap_or_else(|error| panic!("{place}; then {what}: {error}"));
+            let resumed =
+                caught(|| recover(image, promise, options(FailPoints::default()))?.check_still_works(turn % 2 == 0));
+            resumed.unwrap_or_else(|error| panic!("{place}; then {what}: {error}"));
         }
     }
     (lived, ended)
 }
 
 #[test]
-fn a_call_that_fails_is_named_and_loses_nothing_that_was_acknowledged() {
+fn a_failed_call_names_its_file_and_loses_no_acknowledged_write() {
     let faults = [Fault::FailWrite, Fault::FailSync, Fault::NoSpace];
     let places =
         faults.into_iter().flat_map(|fault| ["journal", "data", "node.meta", "vote"].map(|part| (fault, part)));
@@ -127,17 +117,17 @@ fn a_call_that_fails_is_named_and_loses_nothing_that_was_acknowledged() {
     for (turn, (fault, part)) in places.enumerate() {
         let unit_bytes = [SECTOR_BYTES, LARGE_SECTOR_BYTES][turn % 2];
         let (workload, node) = [(workloads::leader as Workload, 0), (workloads::follower, 1)][turn / 2 % 2];
-        let (some, of_them) = fails(workload, node, fault, part, unit_bytes);
-        lived += some;
-        ended += of_them;
+        let (runs, stopped) = inject(workload, node, fault, part, unit_bytes);
+        lived += runs;
+        ended += stopped;
     }
     println!("faults: {lived} lives with a failed call, {ended} ended by it");
     assert!(ended > 20, "only {ended} of {lived} lives ended with the failure");
 }
 
-/// A read that fails is an error of that read: nothing is wrong with what is on the disk.
+/// A failed read affects only its caller, and leaves the directory intact.
 #[test]
-fn a_read_that_fails_is_an_error_and_nothing_else() {
+fn a_failed_read_leaves_the_directory_intact() {
     let sim = SimDisk::new(1);
     let life = live(workloads::leader, 0, sim.clone());
     life.ended.expect("nothing fails");
@@ -157,12 +147,11 @@ fn a_read_that_fails_is_an_error_and_nothing_else() {
             assert!(what.contains("read of /db") && what.contains("injected"), "the read is named: {what}");
         }
         let sound = recover(disk.crash(CrashChoice::LoseAll), promise.clone(), options(FailPoints::default()));
-        sound.unwrap_or_else(|stop| panic!("after a failed read, number {}: {stop}", turn * 3));
+        sound.unwrap_or_else(|failure| panic!("after a failed read, number {}: {failure}", turn * 3));
     }
     assert!(failed > 10, "only {failed} reads failed");
 }
 
-/// Calls that take a part of what they could are no trouble at all.
 #[test]
 fn short_reads_and_writes_change_nothing() {
     for unit_bytes in [SECTOR_BYTES, LARGE_SECTOR_BYTES] {
@@ -171,7 +160,7 @@ fn short_reads_and_writes_change_nothing() {
             short.set_short_io(true);
             let images = [short, whole].map(|sim| {
                 let life = live(workload, node, sim);
-                life.ended.unwrap_or_else(|stop| panic!("units of {unit_bytes}: {stop}"));
+                life.ended.unwrap_or_else(|failure| panic!("units of {unit_bytes}: {failure}"));
                 drop(life.pair);
                 (life.sim.operation_count(), life.sim.crash(CrashChoice::KeepAll).image_hash())
             });
@@ -181,20 +170,19 @@ fn short_reads_and_writes_change_nothing() {
     }
 }
 
-/// A data file whose sync hangs holds up its checkpoint, and nothing else.
 #[test]
-fn a_checkpoint_that_hangs_holds_up_no_commit_and_no_reader() {
+fn a_stalled_checkpoint_blocks_neither_commits_nor_readers() {
     let sim = SimDisk::new(1);
     let mut life = live(workloads::leader, 0, sim.clone());
     life.ended.expect("nothing fails");
-    let node = &mut life.pair.as_mut().expect("it was made").nodes[0];
+    let node = &mut life.pair.as_mut().expect("the nodes were created").nodes[0];
     let append = |node: &mut Node| {
         let entry = node.other_frame(FrameKind::Blank, 99, node.log.len(), Vec::new());
         node.append(&[entry])?;
-        node.promise.lock().truth.clone_from(&node.log);
+        node.promise.lock().committed_log.clone_from(&node.log);
         node.apply(node.log.len())
     };
-    append(node).expect("works");
+    append(node).unwrap();
     let stall = sim.stall(Call::Sync, "data");
     let engine = node.engine().clone();
     let checkpoint = std::thread::spawn(move || engine.checkpoint());
@@ -204,8 +192,8 @@ fn a_checkpoint_that_hangs_holds_up_no_commit_and_no_reader() {
     let image = sim.crash(CrashChoice::LoseAll);
     let promise = node.promise.lock().clone();
     drop(stall);
-    checkpoint.join().expect("no panic").expect("it goes on");
+    checkpoint.join().expect("no panic").expect("the checkpoint finishes");
     recover(image, promise, options(FailPoints::default()))
-        .and_then(|mut node| node.go_on(true))
-        .expect("opens, and goes on");
+        .and_then(|mut node| node.check_still_works(true))
+        .expect("the node recovers");
 }

@@ -1,5 +1,4 @@
-//! Which disks a power cut may leave at one moment: what the model of the disk allows of what is pending, in the order in
-//! which it is worth a look.
+//! Chooses which of the unsynced operations survive a power cut. The simplest images come first.
 
 use std::collections::BTreeSet;
 
@@ -9,55 +8,55 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// How many disks are looked at for each moment.
+/// Limits the images per crash point.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Prefixes of the pending operations, the longest ones first; nothing and everything are always among them.
+    /// Prefixes of the pending operations, longest first. The empty and the complete prefix are always added.
     pub prefixes: usize,
     /// Ways in which the last operation is torn.
     pub torn: usize,
-    /// With so many pending operations or fewer, every subset of them.
+    /// Up to this many pending operations, every subset is tried.
     pub all_subsets: usize,
-    /// With more: so many subsets, drawn.
+    /// The number of random subsets otherwise.
     pub subsets: usize,
-    /// Mixtures in which each unit is kept or lost by itself.
+    /// Mixtures that keep or lose each sector independently.
     pub mixtures: u64,
 }
 
 impl Bounds {
-    /// What a machine of CI looks at.
-    pub const SHARE: Self = Self { prefixes: 2, torn: 4, all_subsets: 3, subsets: 4, mixtures: 4 };
-    /// What the long run looks at.
+    /// The default, used in CI.
+    pub const SAMPLE: Self = Self { prefixes: 2, torn: 4, all_subsets: 3, subsets: 4, mixtures: 4 };
+    /// For the long run.
     pub const FULL: Self = Self { prefixes: 8, torn: 16, all_subsets: 6, subsets: 24, mixtures: 12 };
 }
 
-/// What of the pending operations is on the disk.
+/// The pending operations that survive.
 #[derive(Clone, Debug)]
 pub enum Kept {
-    /// The first so many.
+    /// The first `n`.
     Prefix(usize),
-    /// The first so many, and of the next one these parts.
+    /// The first `n`, and these parts of the next one.
     Torn(usize, Parts),
-    /// Those at these places.
+    /// The operations with these indexes.
     Subset(BTreeSet<usize>),
-    /// Each part or not, from this seed: in so many of 256 cases.
+    /// Each part with a probability of `odds` / 256.
     Mixture { seed: u64, odds: u8 },
 }
 
 /// Parts of an operation.
 #[derive(Clone, Copy, Debug)]
 pub enum Parts {
-    /// The first so many.
+    /// The first `n`.
     First(usize),
-    /// All from here on.
+    /// All from this index on.
     From(usize),
     /// All but one.
     AllBut(usize),
-    /// Each or not, from this seed.
+    /// A random subset, from this seed.
     Drawn(u64),
 }
 
-/// The disks to look at.
+/// Chooses the images for one crash point.
 pub fn kept(pending: &[PendingOperation], bounds: &Bounds, seed: u64) -> Vec<Kept> {
     let mut random = StdRng::seed_from_u64(seed);
     let count = pending.len();
@@ -83,7 +82,7 @@ pub fn kept(pending: &[PendingOperation], bounds: &Bounds, seed: u64) -> Vec<Kep
     found
 }
 
-/// The last operation torn, all before it kept.
+/// Tears the last operation and keeps all earlier ones.
 fn torn(pending: &[PendingOperation], bounds: &Bounds, random: &mut StdRng) -> Vec<Kept> {
     let last = pending.len() - 1;
     let parts = pending[last].parts;
@@ -98,7 +97,7 @@ fn torn(pending: &[PendingOperation], bounds: &Bounds, random: &mut StdRng) -> V
     ways.into_iter().map(|parts| Kept::Torn(last, parts)).collect()
 }
 
-/// The disk with what is kept.
+/// Builds one image.
 pub fn image(sim: &SimDisk, pending: &[PendingOperation], kept: &Kept) -> SimDisk {
     let place = |operation: u64| {
         pending.binary_search_by_key(&operation, |pending| pending.operation).expect("an operation that is pending")
@@ -122,7 +121,7 @@ pub fn image(sim: &SimDisk, pending: &[PendingOperation], kept: &Kept) -> SimDis
 }
 
 #[test]
-fn all_subsets_of_few_operations_are_looked_at_and_some_of_many() {
+fn all_subsets_of_few_operations_are_tried_and_a_sample_of_many() {
     let pending = |count: u64| -> Vec<PendingOperation> {
         (0..count).map(|operation| PendingOperation { operation, parts: 3 }).collect()
     };

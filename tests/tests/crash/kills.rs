@@ -1,15 +1,15 @@
-//! Every operation of whole lives, with a kill at each. (Power cuts: `every_image.rs`.)
+//! Kills the process at every operation of each workload. `every_image.rs` covers power cuts.
 
 use calamus_engine::replica::FailPoints;
 
-use super::enumerate::{Looks, Search, Workload, enumerate};
+use super::enumerate::{CrashPlan, Search, Workload, enumerate};
 use super::workloads;
 
 fn survives(name: &str, workload: Workload, node: usize) {
     let started = std::time::Instant::now();
-    let found = enumerate(workload, node, FailPoints::default(), Looks::new(Search::Kills));
+    let found = enumerate(workload, node, FailPoints::default(), CrashPlan::new(Search::Kills));
     println!(
-        "crash: {name}: kills: {} operations, {} disks recovered from, in {:.1?}",
+        "crash: {name}: kills: {} operations, {} images recovered, in {:.1?}",
         found.boundaries,
         found.images,
         started.elapsed()

@@ -1,11 +1,11 @@
-//! The power goes at every operation of the disk. See `docs/testing.md`.
+//! Power cuts, kills and failed calls at every disk operation. See `docs/testing.md`.
 
 mod enumerate;
 mod every_image;
+mod fail_points;
 mod faults;
 mod images;
 mod kills;
-mod fail_points;
 mod recovery;
 mod replay;
 mod steps;

@@ -1,25 +1,25 @@
-//! The power goes again, at every operation of recovery.
+//! A second power cut, at every operation of recovery.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use calamus_engine::env::{CrashChoice, SimDisk};
 use calamus_engine::replica::FailPoints;
-use calamus_tests::boundary_disk::BoundaryDisk;
+use calamus_tests::engine_driver::caught;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::promise::Promise;
 use parking_lot::Mutex;
 
-use super::enumerate::{Findings, Looks, Watched, caught, options};
+use super::enumerate::{CrashPlan, Findings, Watched, options};
 use super::workloads::{self, Sizes};
 
-/// Disks as power cuts leave them while pages are written, at every tenth such operation or so.
-fn torn_disks(looks: &Looks) -> Vec<(SimDisk, Promise)> {
-    let sim = SimDisk::with_unit(3 + looks.seed, looks.unit_bytes);
-    let promise = Arc::new(Mutex::new(Promise::unborn()));
+/// Images of interrupted checkpoints: one for every tenth operation on the data file.
+fn torn_disks(plan: &CrashPlan) -> Vec<(SimDisk, Promise)> {
+    let sim = SimDisk::with_unit(3 + plan.seed, plan.unit_bytes);
+    let node = Node::new(&sim, options(FailPoints::default()));
     let torn: Arc<Mutex<Vec<(SimDisk, Promise)>>> = Arc::default();
-    let (at, from, to, promised) = (Mutex::new(0), sim.clone(), torn.clone(), promise.clone());
+    let (at, from, to, promised) = (Mutex::new(0), sim, torn.clone(), node.promise.clone());
     let hook = move |_: &'static str, path: &Path| {
         let mut at = at.lock();
         *at += u64::from(path.ends_with("data") && promised.lock().created);
@@ -27,28 +27,23 @@ fn torn_disks(looks: &Looks) -> Vec<(SimDisk, Promise)> {
             to.lock().push((from.crash(CrashChoice::Seeded(*at)), promised.lock().clone()));
         }
     };
-    let door = Arc::new(BoundaryDisk::new(Arc::new(sim.clone()), Arc::new(hook)));
-    let node = Node::create(sim, door, 1, options(FailPoints::default()), promise).expect("a new database");
-    let plain = SimDisk::new(4);
-    let idle = Arc::new(Mutex::new(Promise::unborn()));
-    let other = Node::create(plain.clone(), Arc::new(plain), 2, options(FailPoints::default()), idle).expect("another");
-    workloads::leader(&mut Pair::new([node, other]), &mut Sizes::new(looks.seed)).expect("the power stays on");
+    let mut pair = Pair::around(node.with_hook(Arc::new(hook)), 0).expect("new databases");
+    workloads::leader(&mut pair, &mut Sizes::new(plan.seed)).expect("the power stays on");
     let torn = std::mem::take(&mut *torn.lock());
     assert!(torn.len() >= 2, "only {} torn disks", torn.len());
     torn
 }
 
-/// Recovers from each, with the power going at every operation of it.
-pub fn enumerate_recovery(looks: Looks) -> Findings {
+/// Recovers from each of those images, with a power cut before every operation.
+pub fn enumerate_recovery(plan: CrashPlan) -> Findings {
     let mut all = Findings::default();
-    for (number, (sim, promise)) in (1..).zip(torn_disks(&looks)) {
-        let looks = Looks { seed: looks.seed ^ number << 48, ..looks.clone() };
-        let watched = Watched::of(sim, promise, FailPoints::default(), looks);
-        let done = caught(|| {
-            let (sim, promise) = (watched.sim.clone(), watched.promise.clone());
-            let mut node = Node::closed(sim, watched.door(), watched.options, promise);
+    for (number, (sim, promise)) in (1..).zip(torn_disks(&plan)) {
+        let plan = CrashPlan { seed: plan.seed ^ number << 48, ..plan.clone() };
+        let (watched, mut node) = Watched::attach(Node::new(&sim, options(FailPoints::default())), plan);
+        *node.promise.lock() = promise;
+        let done = caught(move || {
             node.open()?;
-            node.go_on(true)
+            node.check_still_works(true)
         });
         let found = watched.finish(done);
         all.boundaries += found.boundaries;

@@ -1,5 +1,6 @@
-//! The property that checkpoints rest on: replaying from a finished checkpoint up to the target, over any mixture of
-//! page versions up to that target, torn pages included, ends in the same bytes. Stopping earlier does not in general.
+//! Tests the property that checkpoints rely on. Replay from the finished checkpoint to the target produces the same
+//! bytes from any mixture of page versions up to the target, even with torn pages. Replay that stops earlier usually
+//! does not.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -8,11 +9,8 @@ use std::sync::Arc;
 use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
 use calamus_engine::replica::FailPoints;
 use calamus_engine::{Engine, EngineOptions};
-use calamus_tests::boundary_disk::BoundaryDisk;
-use calamus_tests::engine_driver::changes::{Sizes, transactions};
 use calamus_tests::engine_driver::node::{Node, read_file};
-use calamus_tests::engine_driver::promise::Promise;
-use calamus_tests::engine_driver::{Stop, disk};
+use calamus_tests::engine_driver::{Failure, failed};
 use calamus_tests::oracle::Entry;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -27,23 +25,18 @@ fn small() -> EngineOptions {
     small
 }
 
-fn new_node(sim: &SimDisk, door: Arc<dyn Disk>) -> Result<Node, Stop> {
-    Node::create(sim.clone(), door, 1, small(), Arc::new(Mutex::new(Promise::unborn())))
-}
-
-/// A log, and the whole data file as of each of its entries: `files[n]` is that of the first `n`.
+/// A log, and the data file after each prefix of it: `files[n]` holds the first `n` entries.
 struct History {
     log: Vec<Arc<Entry>>,
     files: Vec<Vec<u8>>,
 }
 
-fn history(random: &mut StdRng, entries: usize) -> Result<History, Stop> {
-    let sim = SimDisk::new(1);
-    let mut node = new_node(&sim, Arc::new(sim.clone()))?;
+fn history(random: &mut StdRng, entries: usize) -> Result<History, Failure> {
+    let mut node = Node::new(&SimDisk::new(1), small()).create(1)?;
     let mut files = vec![node.data_file()?];
     while node.log.len() < entries {
-        node.stage(&mut |batch, state| transactions(random, Sizes::Small, batch, state))?;
-        // No frame says that anything is committed: recovery goes to the target and no further.
+        node.stage_random(random, 30_000)?;
+        // The frames carry no commit index, so recovery stops at the target.
         let entries = node.frames(1, 0);
         if entries.is_empty() {
             continue;
@@ -56,9 +49,9 @@ fn history(random: &mut StdRng, entries: usize) -> Result<History, Stop> {
     Ok(History { log: node.log.clone(), files })
 }
 
-/// A directory with a finished checkpoint of `checkpoint` entries, the whole log, and a checkpoint begun whose target is
-/// `target` entries; no page of it is written yet.
-fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk, Stop> {
+/// A directory with the whole log and a finished checkpoint at `checkpoint`. The next checkpoint has saved its
+/// `target`, but has written no page yet.
+fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk, Failure> {
     let sim = SimDisk::new(2);
     let taken: Arc<Mutex<Option<SimDisk>>> = Arc::default();
     let armed = Arc::new(Mutex::new(false));
@@ -68,7 +61,7 @@ fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk,
             to.lock().get_or_insert_with(|| from.crash(CrashChoice::KeepAll));
         }
     };
-    let mut node = new_node(&sim, Arc::new(BoundaryDisk::new(Arc::new(sim.clone()), Arc::new(hook))))?;
+    let mut node = Node::new(&sim, small()).with_hook(Arc::new(hook)).create(1)?;
     node.append(&history.log[..checkpoint])?;
     node.apply(checkpoint)?;
     node.checkpoint()?;
@@ -80,12 +73,13 @@ fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk,
     Ok(taken.expect("a checkpoint writes pages"))
 }
 
-/// Each sector, or each page, of some version from `first` to `last`; as long as one of them, or something between.
+/// Takes each sector, or each page, from a random version in `first..=last`. The length is between those of the
+/// shortest and the longest version.
 fn mixture(random: &mut StdRng, files: &[Vec<u8>], first: usize, last: usize) -> Vec<u8> {
     let versions = &files[first..=last];
     let unit = if random.random_ratio(1, 4) { 8192 } else { SECTOR_BYTES };
     let lengths = versions.iter().map(|file| file.len() / 8192);
-    let (shortest, longest) = (lengths.clone().min().expect("some"), lengths.max().expect("some"));
+    let (shortest, longest) = (lengths.clone().min().unwrap(), lengths.max().unwrap());
     let mut mixed = vec![0; 8192 * random.random_range(shortest..=longest)];
     for (place, part) in mixed.chunks_mut(unit).enumerate() {
         let version = &versions[random.random_range(0..versions.len())];
@@ -96,15 +90,15 @@ fn mixture(random: &mut StdRng, files: &[Vec<u8>], first: usize, last: usize) ->
     mixed
 }
 
-/// Recovers over a data file, and returns what it becomes.
-fn recovered(begun: &SimDisk, data: &[u8]) -> Result<Vec<u8>, Stop> {
+/// Recovers with `data` as the data file, and returns the resulting file.
+fn recovered(begun: &SimDisk, data: &[u8]) -> Result<Vec<u8>, Failure> {
     let sim = begun.crash(CrashChoice::KeepAll);
-    let file = sim.open(Path::new(DATA), OpenMode::Write).map_err(disk("open"))?;
-    file.set_len(data.len() as u64).map_err(disk("set length"))?;
-    file.write_at(&[IoSlice::new(data)], 0).map_err(disk("write"))?;
-    file.sync_data().map_err(disk("sync"))?;
-    let (engine, _) = Engine::open(Arc::new(sim.clone()), Path::new("/db"), small()).map_err(disk("open"))?;
-    engine.checkpoint().map_err(disk("checkpoint"))?;
+    let file = sim.open(Path::new(DATA), OpenMode::Write).map_err(failed("open"))?;
+    file.set_len(data.len() as u64).map_err(failed("set length"))?;
+    file.write_at(&[IoSlice::new(data)], 0).map_err(failed("write"))?;
+    file.sync_data().map_err(failed("sync"))?;
+    let (engine, _) = Engine::open(Arc::new(sim.clone()), Path::new("/db"), small()).map_err(failed("open"))?;
+    engine.checkpoint().map_err(failed("checkpoint"))?;
     read_file(&sim, Path::new(DATA))
 }
 
@@ -122,8 +116,8 @@ fn any_mixture_up_to_the_target_ends_in_the_same_bytes_and_stopping_earlier_does
         for _ in 0..12 {
             let mixed = mixture(&mut random, &history.files, checkpoint, target);
             let place = format!("seed {seed}: from {checkpoint} to {target}");
-            let found = recovered(&at_target, &mixed).unwrap_or_else(|stop| panic!("{place}: {stop}"));
-            assert!(found == history.files[target], "{place}: other bytes");
+            let found = recovered(&at_target, &mixed).unwrap_or_else(|failure| panic!("{place}: {failure}"));
+            assert!(found == history.files[target], "{place}: the bytes differ");
             mixtures += 1;
             // The same mixture, with a target that is too early.
             let found = recovered(&at_earlier, &mixed);

@@ -1,4 +1,4 @@
-//! What the engine is at, by name: from the operation, the file, and what the node was asked to do.
+//! Names the engine's current step, from the disk operation, the file and the node's activity.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,18 +8,18 @@ use calamus_engine::env::FileClass;
 /// Follows the operations of a disk.
 #[derive(Default)]
 pub struct Steps {
-    /// Spares that were made and are no recycled segments.
+    /// Spare segments that are new rather than recycled.
     fresh: BTreeSet<PathBuf>,
-    /// Slots of `node.meta` that checkpoints have written: two with the target, then two with its end.
+    /// Counts the slot writes of checkpoints: two for the target, then two for the finished checkpoint.
     slots_written: u32,
-    /// The step of the operation before.
+    /// The step of the previous operation.
     last: &'static str,
 }
 
 impl Steps {
-    /// The step that this operation is of.
-    pub fn next(&mut self, operation: &str, path: &Path, doing: &str) -> &'static str {
-        self.last = match (doing, FileClass::of(path)) {
+    /// The step that this operation belongs to.
+    pub fn next(&mut self, operation: &str, path: &Path, activity: &str) -> &'static str {
+        self.last = match (activity, FileClass::of(path)) {
             ("create", _) => "create",
             ("seed", FileClass::Meta) => "generation-switch",
             ("seed", _) if operation == "remove directory" => "generation-drop",
@@ -37,11 +37,11 @@ impl Steps {
             },
             (_, FileClass::Journal) if operation == "rename" || operation == "remove" => "purge",
             ("append", FileClass::Journal) => "append-group",
-            ("cut", FileClass::Journal) => "cut",
+            ("truncate", FileClass::Journal) => "truncate",
             ("close", FileClass::Journal) => "attest",
             (_, FileClass::Journal) => "journal",
             (_, FileClass::Spare) => self.spare(operation, path),
-            // Directories are synced for the sake of what was done just before.
+            // A directory sync belongs to the preceding step.
             (_, FileClass::Other) if self.last.is_empty() => "start",
             (_, FileClass::Other) => self.last,
         };
@@ -66,7 +66,7 @@ impl Steps {
 #[test]
 fn steps_have_names() {
     let mut steps = Steps::default();
-    let mut name = |operation, path: &str, doing| steps.next(operation, Path::new(path), doing);
+    let mut name = |operation, path: &str, activity| steps.next(operation, Path::new(path), activity);
     let (meta, data) = ("/db/node.meta", "/db/g1/data");
     assert_eq!(name("write", meta, "checkpoint"), "checkpoint-target");
     assert_eq!(name("sync", meta, "checkpoint"), "checkpoint-target");

@@ -1,20 +1,20 @@
-//! Short lives with everything in them that writes to a disk. Frames are smaller than a segment of 64 KiB.
+//! Short workloads that together cover every kind of disk write. Frames fit a segment of 64 KiB.
 
-use calamus_engine::Vote;
 use calamus_engine::ids::{RaftId, Term};
 use calamus_engine::journal::frame::FrameKind;
-use calamus_tests::engine_driver::changes::put;
-use calamus_tests::engine_driver::many;
+use calamus_engine::{TreeKind, Vote};
+use calamus_tests::engine_driver::Failure;
 use calamus_tests::engine_driver::pair::Pair;
-use calamus_tests::engine_driver::{Stop, disk};
+use calamus_tests::oracle::generator::{multi_key, multi_value, on_tree, put_all};
+use calamus_tests::oracle::operation::Change;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// How long values are: as the workload says, or up to a fifth shorter or longer, by a seed.
+/// Varies the lengths of values randomly by up to a fifth.
 pub struct Sizes(Option<StdRng>);
 
 impl Sizes {
-    /// With 0: as the workload says.
+    /// Seed 0 keeps the nominal lengths.
     pub fn new(seed: u64) -> Self {
         Self((seed > 0).then(|| StdRng::seed_from_u64(seed)))
     }
@@ -25,68 +25,36 @@ impl Sizes {
 }
 
 /// Stages a batch on the leader: values of about `length` bytes under `count` keys from `first` on.
-fn puts(pair: &mut Pair, sizes: &mut Sizes, tree: &str, first: u32, count: u32, length: usize) -> Result<(), Stop> {
+fn puts(
+    pair: &mut Pair,
+    sizes: &mut Sizes,
+    tree: &'static str,
+    first: u32,
+    count: u32,
+    length: usize,
+) -> Result<(), Failure> {
     let length = sizes.near(length);
-    pair.leader().stage(&mut |batch, state| {
-        let version = batch.begin_txn();
-        batch.create_tree(tree).map_err(disk("create tree"))?;
-        state.trees.entry(tree.into()).or_default();
-        for number in first..first + count {
-            let value = (0..length).map(|place| (place as u32 + number + first) as u8).collect();
-            put(batch, state, tree, number, value, version)?;
-        }
-        batch.commit_txn();
-        state.txn_id = version;
-        Ok(())
-    })?;
-    Ok(())
+    let value = |number| (0..length as u32).map(|at| (at + number + first) as u8).collect();
+    pair.leader().stage_txn(&put_all(tree, (first..first + count).map(|number| (number, value(number)))))
 }
 
-/// Stages a batch on a multi-value tree: values from one number to another are added under a key, or removed.
-fn values(pair: &mut Pair, key: u32, first: u32, count: u32, add: bool) -> Result<(), Stop> {
-    pair.leader().stage(&mut |batch, state| {
-        let version = batch.begin_txn();
-        many::create(batch, state, "tags")?;
-        for number in first..first + count {
-            match add {
-                true => many::add(batch, state, "tags", key, number, version)?,
-                false => many::remove(batch, state, "tags", key, number, version)?,
-            };
-        }
-        state.txn_id = batch.commit_txn().unwrap_or(state.txn_id);
-        Ok(())
-    })?;
-    Ok(())
+/// Stages a batch that adds or removes `count` values under one key of a multi-value tree.
+fn values(pair: &mut Pair, key: u32, first: u32, count: u32, add: bool) -> Result<(), Failure> {
+    let change = if add { Change::AddValue } else { Change::RemoveValue };
+    let changes = (first..first + count).map(|number| change(multi_key(key), multi_value(number)));
+    pair.leader().stage_txn(&on_tree("tags", [Change::Create(TreeKind::Multi)].into_iter().chain(changes)))
 }
 
-/// Stages a batch that drops a tree.
-fn drop_tree(pair: &mut Pair, tree: &str) -> Result<(), Stop> {
-    pair.leader().stage(&mut |batch, state| {
-        let version = batch.begin_txn();
-        batch.drop_tree(tree).map_err(disk("drop tree"))?;
-        state.trees.remove(tree);
-        state.many.remove(tree);
-        batch.commit_txn();
-        state.txn_id = version;
-        Ok(())
-    })?;
-    Ok(())
+fn drop_tree(pair: &mut Pair, tree: &'static str) -> Result<(), Failure> {
+    pair.leader().stage_txn(&on_tree(tree, [Change::Drop]))
 }
 
-/// Appends, commits and applies on the leader.
-fn settle(pair: &mut Pair) -> Result<(), Stop> {
-    pair.send(true)?;
-    let all = pair.leader().log.len();
-    pair.commit(all);
-    pair.apply(pair.leader, usize::MAX)
-}
-
-/// A leader: groups, votes, batches ahead, refusals, a file that grows and shrinks, checkpoints past a reader,
-/// segments that are begun, purged and recycled.
-pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Stop> {
+/// Covers groups, votes, pipelined and dropped batches, a file that grows and shrinks, checkpoints with an open reader,
+/// and new, purged and recycled segments.
+pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     pair.leader().vote(Vote { term: Term(1), node: Some(RaftId(1)), committed: false })?;
     puts(pair, sizes, "a", 0, 12, 60)?;
-    settle(pair)?;
+    pair.settle()?;
     puts(pair, sizes, "a", 8, 6, 900)?;
     puts(pair, sizes, "b", 0, 2, 9_000)?;
     pair.send(true)?;
@@ -94,60 +62,60 @@ pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Stop> {
     pair.commit(2);
     pair.apply(0, 1)?;
     pair.leader().checkpoint()?;
-    settle(pair)?;
-    // A list, then a page, then a tree of values in one record.
+    pair.settle()?;
+    // Within one record, the values grow from a list to a page to a tree.
     values(pair, 0, 0, 40, true)?;
-    settle(pair)?;
+    pair.settle()?;
     pair.send_other(FrameKind::Membership, vec![1, 2, 3])?;
     puts(pair, sizes, "run", 0, 4, 20_000)?;
-    // Does not fit a segment of this size: goes in parts.
+    // That batch does not fit a segment, so write it in parts.
     pair.leader().drop_staged();
     for number in 0..7 {
         puts(pair, sizes, "run", number, 1, 36_000)?;
-        settle(pair)?;
+        pair.settle()?;
     }
     pair.leader().open_reader();
     puts(pair, sizes, "a", 3, 9, 300)?;
-    settle(pair)?;
-    // A list again.
+    pair.settle()?;
+    // The values shrink to a list again.
     values(pair, 0, 0, 38, false)?;
-    settle(pair)?;
+    pair.settle()?;
     pair.leader().checkpoint()?;
     pair.leader().readers.clear();
     pair.leader().checkpoint()?;
     let all = pair.leader().log.len();
     pair.leader().purge(all)?;
-    // Behind it in the file: it leaves a hole.
+    // These pages come after those of "run", so dropping "run" leaves a hole in the file.
     puts(pair, sizes, "c", 0, 3, 2_000)?;
-    settle(pair)?;
+    pair.settle()?;
     drop_tree(pair, "run")?;
-    // Of the state before the tree is dropped.
+    // The drop is only staged, so this checkpoint must keep the tree.
     pair.leader().checkpoint()?;
-    settle(pair)?;
+    pair.settle()?;
     pair.leader().checkpoint()?;
     pair.leader().vote(Vote { term: Term(2), node: None, committed: false })?;
     for number in 0..4 {
         puts(pair, sizes, "c", number, 3, 5_500)?;
         pair.send(false)?;
     }
-    settle(pair)?;
+    pair.settle()?;
     pair.leader().check()?;
     pair.leader().reopen()?;
     drop_tree(pair, "c")?;
     drop_tree(pair, "tags")?;
-    settle(pair)?;
+    pair.settle()?;
     pair.leader().checkpoint()?;
     pair.leader().check()
 }
 
-/// A follower: frames in groups, cuts of what was not committed, in its own segment and back over others.
-pub fn follower(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Stop> {
+/// Covers groups of frames, and truncation of uncommitted frames within a segment and across segments.
+pub fn follower(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     puts(pair, sizes, "a", 0, 20, 200)?;
-    settle(pair)?;
+    pair.settle()?;
     pair.replicate(usize::MAX)?;
     pair.apply(1, usize::MAX)?;
     for round in 0..3 {
-        // The follower has all of it, and none is committed; it leads for a moment, then it does not.
+        // The follower receives uncommitted entries, leads briefly, and then follows again.
         puts(pair, sizes, "a", round, 5, 1_500)?;
         puts(pair, sizes, "b", 0, 2 + round, 6_000)?;
         values(pair, round % 2, 10 * (round % 2), 25, round < 2)?;
@@ -169,7 +137,7 @@ pub fn follower(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Stop> {
     pair.follower().checkpoint()?;
     pair.follower().purge(applied)?;
     puts(pair, sizes, "b", 2, 3, 6_000)?;
-    settle(pair)?;
+    pair.settle()?;
     pair.replicate(usize::MAX)?;
     pair.apply(1, usize::MAX)?;
     pair.follower().checkpoint()?;
@@ -177,34 +145,34 @@ pub fn follower(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Stop> {
     pair.follower().check()
 }
 
-/// A follower that is too far behind: seeded, and switched to a new generation, twice; the second time from a stream that is
-/// cut behind each third piece, and goes on once more after it was verified.
-pub fn seeded(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Stop> {
+/// Seeds a lagging follower twice. The second stream is interrupted after every third chunk, and resumes once more
+/// after verification.
+pub fn seeded(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     puts(pair, sizes, "a", 0, 20, 300)?;
-    settle(pair)?;
+    pair.settle()?;
     pair.replicate(usize::MAX)?;
     pair.apply(1, usize::MAX)?;
     for round in 0..2 {
         for number in 0..4 {
             puts(pair, sizes, "b", number + round, 2, 6_000)?;
-            settle(pair)?;
+            pair.settle()?;
         }
         pair.leader().checkpoint()?;
         if round == 1 {
             drop_tree(pair, "b")?;
-            settle(pair)?;
+            pair.settle()?;
         }
         let pieces = if round == 1 { 3 } else { u32::MAX };
-        pair.seed_cut(pieces, &mut |pair, chunk| {
+        pair.seed(pieces, &mut |pair, chunk| {
             if chunk < 2 {
                 puts(pair, sizes, "a", 5 * chunk, 9, 400)?;
-                settle(pair)?;
+                pair.settle()?;
                 pair.leader().checkpoint()?;
             }
             Ok(())
         })?;
         puts(pair, sizes, "a", 0, 2, 5_000)?;
-        settle(pair)?;
+        pair.settle()?;
         pair.replicate(usize::MAX)?;
         pair.apply(1, usize::MAX)?;
         pair.follower().checkpoint()?;

@@ -1,4 +1,4 @@
-//! Directories to be damaged, made once: a life with everything in it, and all that is known of its end.
+//! Builds the directories to damage, with every kind of structure in them, and records their expected contents.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,37 +13,37 @@ use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
 use calamus_engine::{Batch, BatchError, Engine, EngineOptions, ReadError, ReadTxn, TreeKind, ValuesCursor};
 use calamus_tests::engine_driver::identity;
 
-/// Where the node is, on its disk.
-pub const PLACE: &str = "/db";
+/// The path of the node on its disk.
+pub const DIRECTORY: &str = "/db";
 
-/// What a snapshot shows: under each tree, keys with version and values; in a plain tree one.
+/// For each tree and key, the version and the values. A key of a plain tree has one value.
 pub type Contents = BTreeMap<String, BTreeMap<Vec<u8>, (TxnId, Vec<Vec<u8>>)>>;
 
-/// A closed directory, and what is known of it.
+/// A closed directory and its expected contents.
 pub struct Base {
-    /// How it came to be.
+    /// How the directory was left.
     pub name: &'static str,
-    /// The disk that it is on; it stays as it is.
+    /// The undamaged disk, which never changes.
     pub sound: SimDisk,
-    /// What it holds, to its last entry.
+    /// The contents after the last log entry.
     pub contents: Contents,
     /// The last vote that was acknowledged.
     pub vote: Option<Vote>,
     /// Its files, with their bytes.
     pub files: BTreeMap<PathBuf, Vec<u8>>,
-    /// The same at an earlier moment, as far as they were there.
+    /// The files at an earlier time, as a source of stale blocks.
     pub earlier: BTreeMap<PathBuf, Vec<u8>>,
 }
 
-pub fn place() -> &'static Path {
-    Path::new(PLACE)
+pub fn directory() -> &'static Path {
+    Path::new(DIRECTORY)
 }
 
-pub fn door(disk: &SimDisk) -> Arc<dyn Disk> {
+pub fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
     Arc::new(disk.clone())
 }
 
-/// Small, and without threads: what happens is a function of the damage.
+/// Small sizes and no threads, so that the result depends only on the damage.
 pub fn options() -> EngineOptions {
     let mut options = EngineOptions::default();
     options.journal.segment_bytes = 128 << 10;
@@ -55,29 +55,29 @@ pub fn options() -> EngineOptions {
 }
 
 impl Base {
-    /// All of them.
+    /// A cleanly closed directory, and one with an interrupted checkpoint.
     pub fn all() -> Vec<Base> {
-        let (closed, earlier) = live();
-        let cut_off = cut_off(&closed);
-        vec![Self::of("closed", closed, &earlier), Self::of("cut off in a checkpoint", cut_off, &earlier)]
+        let (closed, earlier) = build();
+        let interrupted = interrupted(&closed);
+        vec![Self::of("closed", closed, &earlier), Self::of("interrupted checkpoint", interrupted, &earlier)]
     }
 
     fn of(name: &'static str, disk: SimDisk, earlier: &SimDisk) -> Self {
-        let engine = open(&disk.crash(CrashChoice::KeepAll)).expect("it is sound");
-        let (contents, vote) = (contents(&engine.read()).expect("it is sound"), engine.vote());
+        let engine = open(&disk.crash(CrashChoice::KeepAll)).expect("undamaged");
+        let (contents, vote) = (contents(&engine.read()).expect("undamaged"), engine.vote());
         let (files, earlier) = (files(&disk), files(earlier));
         Self { name, sound: disk, contents, vote, files, earlier }
     }
 
-    /// A disk of one's own with the directory on it.
+    /// A private copy of the disk.
     pub fn disk(&self) -> SimDisk {
         self.sound.crash(CrashChoice::KeepAll)
     }
 }
 
-/// Opens a directory, and applies all that its journal holds.
+/// Opens a directory, and applies all frames of its journal.
 pub fn open(disk: &SimDisk) -> Result<Engine, String> {
-    let (engine, _) = Engine::open(door(disk), place(), options()).map_err(|error| error.to_string())?;
+    let (engine, _) = Engine::open(shared(disk), directory(), options()).map_err(|error| error.to_string())?;
     let end = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
     let next = engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
     if next < end {
@@ -89,7 +89,7 @@ pub fn open(disk: &SimDisk) -> Result<Engine, String> {
     Ok(engine)
 }
 
-/// Reads all that a snapshot shows.
+/// Reads a whole snapshot.
 pub fn contents(snapshot: &ReadTxn) -> Result<Contents, ReadError> {
     let mut all = Contents::new();
     for (name, state) in snapshot.trees()? {
@@ -119,14 +119,14 @@ fn all_values(cursor: &mut ValuesCursor<'_, ReadTxn>) -> Result<Vec<Vec<u8>>, Re
 
 fn files(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    let mut directories = vec![place().to_path_buf()];
+    let mut directories = vec![directory().to_path_buf()];
     while let Some(directory) = directories.pop() {
         for name in disk.list_dir(&directory).expect("a directory") {
             let path = directory.join(name);
             match disk.open(&path, OpenMode::Read) {
                 Ok(file) => {
-                    let mut bytes = vec![0; usize::try_from(file.len().expect("works")).expect("small")];
-                    file.read_exact_at(&mut bytes, 0).expect("works");
+                    let mut bytes = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
+                    file.read_exact_at(&mut bytes, 0).unwrap();
                     found.insert(path, bytes);
                 }
                 Err(_) => directories.push(path),
@@ -136,13 +136,13 @@ fn files(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-struct Life {
+struct Builder {
     disk: SimDisk,
     engine: Engine,
     term: u64,
 }
 
-impl Life {
+impl Builder {
     fn append(&self, kind: FrameKind, payload: Bytes) -> Frame {
         let index = self.engine.log_state().last.map_or(0, |last| last.index.0 + 1);
         let commit = self.engine.applied().log_id.map(|log_id| log_id.index);
@@ -156,7 +156,7 @@ impl Life {
     }
 
     fn commit(&self, work: impl FnOnce(&mut Batch) -> Result<(), BatchError>) {
-        let mut batch = self.engine.begin_batch().expect("memory");
+        let mut batch = self.engine.begin_batch().unwrap();
         batch.begin_txn();
         work(&mut batch).expect("it fits");
         batch.commit_txn();
@@ -165,13 +165,13 @@ impl Life {
         self.engine.apply(&frame).expect("applies");
     }
 
-    /// More of everything.
+    /// Adds data to all trees.
     fn grow(&self, part: u32) {
         self.commit(|batch| fill(batch, part));
         self.commit(|batch| fill_many(batch, part));
     }
 
-    /// Begins a term, as a leader does: a vote, the vote of a quorum, a blank entry.
+    /// Starts a term as a leader does: a vote, the committed vote, and a blank entry.
     fn lead(&mut self) {
         self.term += 1;
         for committed in [false, true] {
@@ -186,14 +186,14 @@ impl Life {
         let Self { disk, engine, term } = self;
         engine.close();
         drop(engine);
-        let engine = open(&disk).expect("it is sound");
+        let engine = open(&disk).expect("undamaged");
         Self { disk, engine, term }
     }
 
-    /// Frames that another leader's replace.
-    fn cut(&self) {
+    /// Appends a frame and truncates it, as after a change of leader.
+    fn append_and_truncate(&self) {
         let last = self.engine.log_state().last;
-        let mut batch = self.engine.begin_batch().expect("memory");
+        let mut batch = self.engine.begin_batch().unwrap();
         batch.begin_txn();
         batch.put("small", b"never", &[1; 3000]).expect("fits");
         batch.commit_txn();
@@ -219,7 +219,7 @@ fn number(number: u32) -> Vec<u8> {
     format!("key {:06}", number.wrapping_mul(7919) % 100_003).into_bytes()
 }
 
-/// A part of the contents: trees of one to three levels, values of all sizes, entries that go, free pages.
+/// Writes one part of the contents: trees of one to three levels, values of all sizes, and deletes that free pages.
 fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for tree in ["small", "long", "large", "empty", "gone"] {
         if part == 0 || tree != "gone" {
@@ -233,7 +233,7 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
             batch.delete("small", &number((part - 3) * 40 + key))?;
         }
     }
-    // Three such keys fill a branch: a tree of several levels in a few pages.
+    // Three such keys fill a branch, so a few pages make a tree of several levels.
     for key in 0..3 {
         let mut bytes = format!("{:03}", (part * 3 + key) * 37 % 101).into_bytes();
         bytes.resize(1_900 + key as usize, b'x');
@@ -247,8 +247,8 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     Ok(())
 }
 
-/// A multi-value tree of two levels: lists, a tree of values that grows, one of several levels in a few pages, and one that
-/// comes and goes.
+/// Writes one part of a two-level multi-value tree. It has lists and three trees of values: one that grows, a tall one,
+/// and one that is repeatedly deleted.
 fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     const TREE: &str = "many";
     batch.create_multi_tree(TREE)?;
@@ -266,7 +266,7 @@ fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
             batch.remove_value(TREE, b"key of many", &[number((part - 3) * 40 + value), vec![b'v'; 40]].concat())?;
         }
     }
-    // They differ at their ends only, so that four of them fill a branch too.
+    // The values differ only at their ends, so four separators fill a branch.
     let tall = [vec![b'x'; 1_900], format!("{:03}", part * 37 % 101).into_bytes()].concat();
     batch.add(TREE, b"key of long ones", &tall)?;
     match part % 6 {
@@ -276,42 +276,42 @@ fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     }
 }
 
-/// A life that ends in order, and the disk at an earlier moment of it.
-fn live() -> (SimDisk, SimDisk) {
+/// Returns the disk after a clean shutdown, and a copy from an earlier time.
+fn build() -> (SimDisk, SimDisk) {
     let disk = SimDisk::new(5);
-    let engine = Engine::create(door(&disk), place(), &identity(1), DatabaseId(9), options()).expect("a new one");
-    let mut life = Life { disk, engine, term: 0 };
-    life.lead();
-    (0..12).for_each(|part| life.grow(part));
-    life.commit(|batch| batch.drop_tree("gone").map(drop));
-    life.checkpoint();
-    life = life.reopen();
-    life.lead();
-    life.cut();
-    (12..20).for_each(|part| life.grow(part));
-    life.checkpoint();
-    life.purge();
-    (20..26).for_each(|part| life.grow(part));
-    life.checkpoint();
-    let earlier = life.disk.crash(CrashChoice::KeepAll);
-    life.lead();
-    (26..30).for_each(|part| life.grow(part));
-    life.cut();
-    life.checkpoint();
-    (30..34).for_each(|part| life.grow(part));
-    let Life { disk, engine, .. } = life;
+    let engine = Engine::create(shared(&disk), directory(), &identity(1), DatabaseId(9), options()).expect("a new one");
+    let mut builder = Builder { disk, engine, term: 0 };
+    builder.lead();
+    (0..12).for_each(|part| builder.grow(part));
+    builder.commit(|batch| batch.drop_tree("gone").map(drop));
+    builder.checkpoint();
+    builder = builder.reopen();
+    builder.lead();
+    builder.append_and_truncate();
+    (12..20).for_each(|part| builder.grow(part));
+    builder.checkpoint();
+    builder.purge();
+    (20..26).for_each(|part| builder.grow(part));
+    builder.checkpoint();
+    let earlier = builder.disk.crash(CrashChoice::KeepAll);
+    builder.lead();
+    (26..30).for_each(|part| builder.grow(part));
+    builder.append_and_truncate();
+    builder.checkpoint();
+    (30..34).for_each(|part| builder.grow(part));
+    let Builder { disk, engine, .. } = builder;
     engine.close();
     drop(engine);
     (disk.crash(CrashChoice::KeepAll), earlier)
 }
 
-/// The same, opened again, with the power gone in the middle of a checkpoint.
-fn cut_off(closed: &SimDisk) -> SimDisk {
+/// Reopens the directory, and cuts the power in the middle of a checkpoint.
+fn interrupted(closed: &SimDisk) -> SimDisk {
     let disk = closed.crash(CrashChoice::KeepAll);
-    let engine = open(&disk).expect("it is sound");
-    // The target in its slot, and a few pages.
+    let engine = open(&disk).expect("undamaged");
+    // Enough operations to save the target and write a few pages.
     disk.crash_after(8);
-    engine.checkpoint().expect_err("the power goes");
+    engine.checkpoint().expect_err("the power fails");
     let cut = disk.crash(CrashChoice::Seeded(3));
     drop(engine);
     cut

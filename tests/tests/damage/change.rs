@@ -1,4 +1,4 @@
-//! Damages: what may happen to the bytes of one file.
+//! Random damage to one file.
 
 use std::fmt;
 use std::io::IoSlice;
@@ -12,21 +12,21 @@ use super::base::Base;
 /// Kinds of damage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// One bit is another one.
+    /// One bit is flipped.
     Flip,
-    /// One byte is another one.
+    /// One byte is replaced.
     Byte,
-    /// A block of 512 bytes to 8 KiB is zeros.
+    /// A block of 512 bytes to 8 KiB is zeroed.
     Zeros,
-    /// A block is anything.
+    /// A block is filled with random bytes.
     Noise,
-    /// The file ends early.
+    /// The file is truncated.
     Cut,
-    /// Two blocks of the file stand in each other's place.
+    /// Two blocks are swapped.
     Swapped,
-    /// A block of the file stands in another place of it, too.
+    /// A block is copied over another one.
     Misdirected,
-    /// A block is what it was at an earlier moment.
+    /// A block reverts to an earlier content.
     Stale,
 }
 
@@ -34,14 +34,14 @@ pub const KINDS: [Kind; 8] =
     [Kind::Flip, Kind::Byte, Kind::Zeros, Kind::Noise, Kind::Cut, Kind::Swapped, Kind::Misdirected, Kind::Stale];
 
 impl Kind {
-    /// Whether what is left may be right in itself, an older or another state of the same file: then a read may be wrong,
-    /// and a scrub or a check is what finds it.
+    /// Whether the damaged bytes may have valid checksums. A read may then return wrong data, and only a scrub or a
+    /// check detects it.
     pub fn may_be_stale(self) -> bool {
         self == Self::Stale
     }
 }
 
-/// One damage.
+/// One instance of damage.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub kind: Kind,
@@ -62,10 +62,10 @@ impl fmt::Display for Change {
 }
 
 impl Change {
-    /// Draws one that changes something.
+    /// Draws random damage that changes the file.
     pub fn draw(random: &mut StdRng, base: &Base) -> Self {
         loop {
-            let kind = *KINDS.choose(random).expect("there are some");
+            let kind = *KINDS.choose(random).unwrap();
             let class = *[
                 FileClass::Data,
                 FileClass::Data,
@@ -78,7 +78,7 @@ impl Change {
                 FileClass::Spare,
             ]
             .choose(random)
-            .expect("there are some");
+            .unwrap();
             let files: Vec<&PathBuf> = base.files.keys().filter(|path| FileClass::of(path) == class).collect();
             let Some(file) = files.choose(random) else { continue };
             if let Some(change) = Self::of(kind, file, random, base) {
@@ -90,10 +90,10 @@ impl Change {
     fn of(kind: Kind, file: &Path, random: &mut StdRng, base: &Base) -> Option<Self> {
         let bytes = &base.files[file];
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
-        // Mostly where something stands.
+        // Prefer the used part of the file.
         let reach = if random.random_ratio(1, 8) { bytes.len() } else { used };
         let at = random.random_range(0..reach);
-        let block = *[512, 512, 4096, 4096, 8192].choose(random).expect("there are some");
+        let block = *[512, 512, 4096, 4096, 8192].choose(random).unwrap();
         let start = at / block * block;
         let end = (start + block).min(bytes.len());
         let other = random.random_range(0..bytes.len().div_ceil(block)) * block;
@@ -120,15 +120,15 @@ impl Change {
         (changes || length.is_some()).then(|| Self { kind, file: file.to_path_buf(), writes, length })
     }
 
-    /// Makes it, durably.
-    pub fn make(&self, disk: &SimDisk) {
+    /// Applies the damage durably.
+    pub fn apply(&self, disk: &SimDisk) {
         let file = disk.open(&self.file, OpenMode::Write).expect("the file is there");
         for (offset, bytes) in &self.writes {
-            file.write_at(&[IoSlice::new(bytes)], *offset as u64).expect("works");
+            file.write_at(&[IoSlice::new(bytes)], *offset as u64).unwrap();
         }
         if let Some(length) = self.length {
-            file.set_len(length as u64).expect("works");
+            file.set_len(length as u64).unwrap();
         }
-        file.sync_data().expect("works");
+        file.sync_data().unwrap();
     }
 }

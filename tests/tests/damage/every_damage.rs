@@ -1,43 +1,39 @@
-//! One damage at a time, at a random place: each is found, or harms nothing.
+//! Damages a directory at one random position per case. The damage must be detected or harmless.
 //!
-//! `CALAMUS_DAMAGES` says how many, `CALAMUS_DAMAGE_SEED` the seed of the first. Without a number it is a share, for CI.
+//! `CALAMUS_DAMAGES` sets the number of cases, and `CALAMUS_DAMAGE_SEED` the first seed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use calamus_engine::env::CrashChoice;
+use calamus_tests::engine_driver::env_number;
 use parking_lot::Mutex;
 use rand::prelude::*;
 
 use super::base::{Base, Contents, contents, open};
 use super::change::Change;
-use super::judge::{Verdict, judge};
 use super::tally::Tally;
+use super::verdict::{Verdict, classify};
 
-const SHARE: u64 = 500;
+const DEFAULT_CASES: u64 = 500;
 
-fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?} and should be a number")))
-}
-
-/// One damage of one directory.
 fn run(bases: &[Base], seed: u64, tally: &Mutex<Tally>) -> Result<(), String> {
     let mut random = StdRng::seed_from_u64(seed);
-    let base = bases.choose(&mut random).expect("there are some");
+    let base = bases.choose(&mut random).unwrap();
     let change = Change::draw(&mut random, base);
     let disk = base.disk();
-    change.make(&disk);
-    let judgement = judge(base, &disk, change.kind.may_be_stale())
+    change.apply(&disk);
+    let outcome = classify(base, &disk, change.kind.may_be_stale())
         .map_err(|what| format!("seed {seed}, directory {:?}, {change}: {what}", base.name))?;
-    tally.lock().add(&change, &judgement);
+    tally.lock().add(&change, &outcome);
     Ok(())
 }
 
 #[test]
 fn every_damage_is_found_or_harmless() {
     let started = Instant::now();
-    let (count, first) = (number("CALAMUS_DAMAGES").unwrap_or(SHARE), number("CALAMUS_DAMAGE_SEED").unwrap_or(0));
+    let (count, first) =
+        (env_number("CALAMUS_DAMAGES").unwrap_or(DEFAULT_CASES), env_number("CALAMUS_DAMAGE_SEED").unwrap_or(0));
     let bases = Base::all();
     let (next, tally, failures) = (AtomicU64::new(first), Mutex::new(Tally::default()), Mutex::new(Vec::new()));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -66,7 +62,7 @@ fn every_damage_is_found_or_harmless() {
         failures.join("\n")
     );
     assert_eq!(tally.count(), count);
-    if count >= SHARE {
+    if count >= DEFAULT_CASES {
         for verdict in [Verdict::Refused, Verdict::AtRead, Verdict::ByCheck, Verdict::Harmless] {
             assert!(tally.of(verdict) > 0, "no damage was {verdict:?}");
         }
@@ -74,27 +70,27 @@ fn every_damage_is_found_or_harmless() {
 }
 
 fn base_contents(base: &Base) -> Contents {
-    contents(&open(&base.disk()).expect("sound").read()).expect("sound")
+    contents(&open(&base.disk()).expect("undamaged").read()).expect("undamaged")
 }
 
-/// The judge finds a wrong read, a lost tree and a lost vote, where the directory is not what it is said to be.
+/// Tests the test: with altered expectations, it must report a wrong read, a lost tree and a lost vote.
 #[test]
-fn what_is_missing_without_a_word_is_a_failure() {
+fn silent_data_loss_fails_the_test() {
     for base in Base::all() {
-        let judged = |base: &Base| judge(base, &base.disk().crash(CrashChoice::KeepAll), true);
-        assert_eq!(judged(&base).map(|sound| sound.verdict), Ok(Verdict::Harmless), "{}", base.name);
+        let verdict_of = |base: &Base| classify(base, &base.disk().crash(CrashChoice::KeepAll), true);
+        assert_eq!(verdict_of(&base).map(|sound| sound.verdict), Ok(Verdict::Harmless), "{}", base.name);
         let mut other = Base { contents: base.contents.clone(), ..base };
-        other.contents.get_mut("small").expect("there").pop_first();
-        assert!(judged(&other).is_err_and(|what| what.contains("\"small\" differs")));
+        other.contents.get_mut("small").unwrap().pop_first();
+        assert!(verdict_of(&other).is_err_and(|what| what.contains("\"small\" differs")));
         other.contents = base_contents(&other);
-        let many = other.contents.get_mut("many").expect("there");
-        many.get_mut(&b"key of many"[..]).expect("there").1.pop();
-        assert!(judged(&other).is_err_and(|what| what.contains("\"many\" differs")));
+        let many = other.contents.get_mut("many").unwrap();
+        many.get_mut(&b"key of many"[..]).unwrap().1.pop();
+        assert!(verdict_of(&other).is_err_and(|what| what.contains("\"many\" differs")));
         other.contents.remove("small");
-        assert!(judged(&other).is_err_and(|what| what.contains("the trees are")));
+        assert!(verdict_of(&other).is_err_and(|what| what.contains("the trees are")));
         let contents = base_contents(&other);
         let vote = other.vote.map(|vote| calamus_engine::Vote { term: vote.term.next(), ..vote });
         let forgetful = Base { contents, vote, ..other };
-        assert!(judged(&forgetful).is_err_and(|what| what.contains("the vote is")));
+        assert!(verdict_of(&forgetful).is_err_and(|what| what.contains("the vote is")));
     }
 }

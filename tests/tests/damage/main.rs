@@ -1,7 +1,7 @@
-//! Bytes of a node's directory change behind its back. See `docs/testing.md`.
+//! Silent damage to the files of a closed directory. See `docs/testing.md`.
 
 mod base;
 mod change;
 mod every_damage;
-mod judge;
 mod tally;
+mod verdict;

@@ -1,4 +1,4 @@
-//! What goes through the door between the arrival of a frame and its acknowledgement, and on closing.
+//! Counts the disk operations of an append, a checkpoint and a shutdown.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -13,7 +13,7 @@ use calamus_tests::engine_driver::node::DATABASE;
 use calamus_tests::engine_driver::{identity, small_options};
 use calamus_tests::gate::Gate;
 
-/// Segments in which all of a test's frames have room: beginning one is not what is counted here.
+/// One segment holds all frames of a test, so the counts include no segment switch.
 fn options(mode: JournalMode) -> EngineOptions {
     let mut options = small_options();
     options.journal.mode = mode;
@@ -21,11 +21,11 @@ fn options(mode: JournalMode) -> EngineOptions {
     options
 }
 
-/// Executes a batch (values of 10 bytes to 40 KiB) and encodes its record behind a chain value.
+/// Executes a batch with a value of 10 bytes to 40 KiB, and encodes it as the frame after `chain`.
 fn frame(engine: &Engine, number: usize, chain: u64) -> Frame {
-    let mut batch = engine.begin_batch().expect("memory");
+    let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
-    batch.create_tree("t").expect("works");
+    batch.create_tree("t").unwrap();
     batch.put("t", &[1 + (number % 7) as u8], &vec![number as u8; 10 << (number % 13)]).expect("fits");
     batch.commit_txn();
     let payload = batch.seal(1).expect("fits").expect("changed something").payload;
@@ -33,11 +33,11 @@ fn frame(engine: &Engine, number: usize, chain: u64) -> Frame {
     Frame::encode(FrameKind::Record, LogId::new(1, number as u64), commit, chain, payload)
 }
 
-/// Frames of a leader somewhere else.
+/// Frames produced by a separate leader.
 fn frames(count: usize) -> Vec<Frame> {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let engine = Engine::create(disk, home.path(), &identity(9), DATABASE, options(JournalMode::Inline)).expect("new");
+    let engine = Engine::create(disk, home.path(), &identity(9), DATABASE, options(JournalMode::Inline)).unwrap();
     let mut frames: Vec<Frame> = Vec::new();
     for number in 0..count {
         let chain = frames.last().map_or(CHAIN_START, Frame::chain);
@@ -50,7 +50,7 @@ fn only(journal: Count) -> DiskCounts {
     DiskCounts { journal, ..DiskCounts::default() }
 }
 
-/// Appends frames as one call, and returns what had gone through the door when they were acknowledged.
+/// Appends frames in one call. Returns the disk operations up to their acknowledgement.
 fn append(engine: &Engine, disk: &CountingDisk, frames: Vec<Frame>) -> DiskCounts {
     let before = disk.snapshot();
     let (done, acknowledged) = mpsc::channel();
@@ -63,14 +63,13 @@ fn append(engine: &Engine, disk: &CountingDisk, frames: Vec<Frame>) -> DiskCount
     acknowledged.recv().expect("called") - before
 }
 
-/// Appends a group, counts, and applies it.
+/// Appends and applies a group, and checks the disk operations of both.
 fn take_group(engine: &Engine, disk: &CountingDisk, group: &[Frame]) {
     let counts = append(engine, disk, group.to_vec());
     assert_eq!((counts.journal.writes, counts.journal.syncs), (1, 1), "{counts:?}");
     assert_eq!(counts, only(counts.journal), "nothing else before the acknowledgement");
     let least: usize = group.iter().map(Frame::frame_bytes).sum();
-    // The block of the group, each frame up to the next multiple of 64, and the rest of the disk's blocks in which all of
-    // that begins and ends.
+    // The overhead is the group header, the padding of each frame to 64 bytes, and two partial disk blocks.
     let most = least + 64 + 64 * group.len() + 2 * BLOCK_BYTES as usize;
     assert!(counts.journal.bytes.is_multiple_of(BLOCK_BYTES), "{counts:?}");
     assert!((least as u64..=most as u64).contains(&counts.journal.bytes), "{counts:?} for {least} bytes of frames");
@@ -84,7 +83,7 @@ fn take_group(engine: &Engine, disk: &CountingDisk, group: &[Frame]) {
 fn node(home: &Path) -> (CountingDisk, Engine) {
     let disk = CountingDisk::new(Arc::new(RealDisk::new()));
     let options = options(JournalMode::Inline);
-    let engine = Engine::create(Arc::new(disk.clone()), home, &identity(1), DATABASE, options).expect("new");
+    let engine = Engine::create(Arc::new(disk.clone()), home, &identity(1), DATABASE, options).unwrap();
     (disk, engine)
 }
 
@@ -99,7 +98,7 @@ fn a_group_is_one_write_and_one_sync_of_the_journal_on_a_leader() {
         take_group(&engine, &disk, &[frame]);
     }
     assert_eq!(engine.status().published_records, 24);
-    closing_writes_no_file_again(&engine, &disk, home.path());
+    check_checkpoint_and_close(&engine, &disk, home.path());
 }
 
 #[test]
@@ -109,16 +108,16 @@ fn a_group_is_one_write_and_one_sync_of_the_journal_on_a_follower() {
     let frames = frames(24);
     frames.chunks(3).for_each(|group| take_group(&engine, &disk, group));
     assert_eq!((engine.status().decoded_records, engine.status().tree_mutations), (24, 0));
-    closing_writes_no_file_again(&engine, &disk, home.path());
+    check_checkpoint_and_close(&engine, &disk, home.path());
 }
 
-/// A checkpoint writes its pages once and `node.meta` twice, into both slots, which one sync makes durable where it takes
-/// one sector, as here; closing adds the attest, in two places.
-fn closing_writes_no_file_again(engine: &Engine, disk: &CountingDisk, home: &Path) {
+/// A checkpoint writes each page once and updates `node.meta` twice. An update writes both slots, with one sync because
+/// the value fits a sector. Closing only writes the two copies of the attest block.
+fn check_checkpoint_and_close(engine: &Engine, disk: &CountingDisk, home: &Path) {
     let before = disk.snapshot();
-    let report = engine.checkpoint().expect("works");
+    let report = engine.checkpoint().unwrap();
     let counts = disk.snapshot() - before;
-    // No page twice; pages that were freed at the end of the file are cut with it.
+    // Pages freed at the end of the file are truncated rather than written.
     let most = engine.status().page_count.min(report.pages as u64) * 8192;
     assert!(counts.data.bytes > 0 && counts.data.bytes <= most, "{counts:?} {report:?}");
     assert_eq!((counts.data.syncs, counts.meta.writes, counts.meta.syncs), (1, 4, 2));
@@ -132,18 +131,18 @@ fn closing_writes_no_file_again(engine: &Engine, disk: &CountingDisk, home: &Pat
     engine.close();
     let counts = disk.snapshot() - before;
     let attest = Count { writes: 2, syncs: 0, bytes: 2 * BLOCK_BYTES };
-    assert_eq!(counts, only(attest), "closing writes two blocks into the journal, and no file again");
+    assert_eq!(counts, only(attest), "closing writes two blocks into the journal and nothing else");
     assert!(std::fs::read(home.join("g1/data")).expect("a data file") == data);
 }
 
 #[test]
-fn what_waits_while_a_sync_runs_shares_the_next_one() {
+fn frames_queued_during_a_sync_share_the_next_one() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let gate = Arc::new(Gate::default());
     let gated = BoundaryDisk::new(Arc::new(RealDisk::new()), gate.at_journal_syncs());
     let disk = CountingDisk::new(Arc::new(gated));
-    let (door, options) = (Arc::new(disk.clone()), options(JournalMode::Threaded));
-    let engine = Engine::create(door, home.path(), &identity(1), DATABASE, options).expect("new");
+    let (shared, options) = (Arc::new(disk.clone()), options(JournalMode::Threaded));
+    let engine = Engine::create(shared, home.path(), &identity(1), DATABASE, options).unwrap();
     let frames = frames(40);
     let before = (disk.snapshot(), engine.status().journal_groups);
     let closed = gate.close();
@@ -159,11 +158,11 @@ fn what_waits_while_a_sync_runs_shares_the_next_one() {
     drop(closed);
     (0..count).for_each(|_| acknowledged.recv().expect("called").expect("synced"));
     let (counts, groups) = (disk.snapshot() - before.0, engine.status().journal_groups - before.1);
-    assert_eq!(counts.journal.syncs, groups, "one sync a group");
-    // One group for what came before the journal's thread looked, then full ones.
+    assert_eq!(counts.journal.syncs, groups, "one sync per group");
+    // The first group holds the frames queued before the journal thread woke up. The others are full.
     let full = waiting / options.journal.max_group_bytes + 1;
     assert!(groups as usize <= 2 * full + 1, "{groups} groups for {count} frames of {waiting} bytes");
-    // An attest, which is two writes and not synced, may stand among them if the thread was idle for a while.
+    // An idle journal may add an attest, which is two writes without a sync.
     assert!(counts.journal.writes >= groups && counts.journal.writes <= groups + 4, "{counts:?}");
     assert_eq!(DiskCounts { spare: Count::default(), ..counts }, only(counts.journal));
 }
@@ -177,7 +176,7 @@ fn transactions_that_wait_while_a_sync_runs_share_the_next_one() {
     let disk = CountingDisk::new(Arc::new(gated));
     let mut options = options(JournalMode::Threaded);
     options.background = false;
-    let database = Database::open_with(Arc::new(disk.clone()), home.path(), options).expect("new");
+    let database = Database::open_with(Arc::new(disk.clone()), home.path(), options).unwrap();
     database.write(|txn| txn.create_tree("t")).expect("committed");
     let before = disk.snapshot();
     let closed = gate.close();
@@ -203,7 +202,7 @@ fn transactions_that_wait_while_a_sync_runs_share_the_next_one() {
     });
     let counts = disk.snapshot() - before;
     assert_eq!((counts.journal.syncs, database.engine().status().published_records), (2, 3), "{counts:?}");
-    // An attest, which is not synced, may stand between them if nothing was written for a while.
+    // An idle journal may add an attest, which has no sync.
     assert!((2..=3).contains(&counts.journal.writes), "{counts:?}");
     assert_eq!(DiskCounts { spare: Count::default(), ..counts }, only(counts.journal));
 }

@@ -1,43 +1,23 @@
-//! The largest value there may be, beside small ones.
+//! The size limits of keys and values.
 
-use std::sync::Arc;
-
-use calamus_engine::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_engine::env::{CrashChoice, SimDisk};
-use calamus_engine::{BatchError, EngineOptions};
-use calamus_tests::engine_driver::changes::put;
+use calamus_engine::{BatchError, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
-use calamus_tests::engine_driver::promise::Promise;
-use calamus_tests::engine_driver::{Stop, disk, small_options};
-use parking_lot::Mutex;
+use calamus_tests::engine_driver::{Failure, small_options};
+use calamus_tests::oracle::generator::put_all;
 
-fn new_node(raft_id: u64, options: EngineOptions) -> Result<Node, Stop> {
-    let sim = SimDisk::new(raft_id);
-    let promise = Arc::new(Mutex::new(Promise::unborn()));
-    Node::create(sim.clone(), Arc::new(sim), raft_id, options, promise)
+fn stage(pair: &mut Pair, lengths: &[usize]) -> Result<(), Failure> {
+    let entries = (0..).zip(lengths).map(|(number, length)| (number, vec![number as u8 + 1; *length]));
+    pair.leader().stage_txn(&put_all("t", entries))
 }
 
-fn stage(pair: &mut Pair, lengths: &[usize]) -> Result<(), Stop> {
-    pair.leader().stage(&mut |batch, state| {
-        let version = batch.begin_txn();
-        batch.create_tree("t").map_err(disk("create tree"))?;
-        state.trees.entry("t".into()).or_default();
-        for (number, length) in (0..).zip(lengths) {
-            put(batch, state, "t", number, vec![number as u8 + 1; *length], version)?;
-        }
-        batch.commit_txn();
-        state.txn_id = version;
-        Ok(())
-    })?;
-    Ok(())
-}
-
-fn life() -> Result<(), Stop> {
+#[test]
+fn the_largest_value_survives_a_power_cut_and_can_be_replaced() -> Result<(), Failure> {
     let mut options = small_options();
     options.journal.segment_bytes = 24 << 20;
     options.version_bytes_limit = 64 << 20;
-    let mut pair = Pair::new([new_node(1, options)?, new_node(2, options)?]);
+    let mut pair = Pair::around(Node::new(&SimDisk::new(1), options), 0)?;
     stage(&mut pair, &[10, MAX_VALUE_BYTES, 3_000])?;
     pair.send(true)?;
     pair.commit(1);
@@ -48,19 +28,14 @@ fn life() -> Result<(), Stop> {
     }
     pair.elect(1)?;
     pair.apply(1, 1)?;
-    // Shorter, and then gone: the file gives its space back.
+    // A short value replaces it, which frees its pages.
     stage(&mut pair, &[10, 1, 3_000])?;
     pair.finish()
 }
 
 #[test]
-fn eight_mebibytes_go_in_come_back_survive_a_power_cut_and_go() {
-    life().unwrap_or_else(|stop| panic!("{stop}"));
-}
-
-#[test]
-fn what_is_over_a_limit_is_refused_and_leaves_nothing() {
-    let mut node = new_node(1, small_options()).expect("new");
+fn oversized_input_is_rejected_and_changes_nothing() {
+    let mut node = Node::new(&SimDisk::new(1), small_options()).create(1).expect("a new database");
     let changed = node.stage(&mut |batch, _| {
         batch.begin_txn();
         assert!(matches!(batch.put("t", b"k", b"v"), Err(BatchError::NoSuchTree(_))));
@@ -74,5 +49,5 @@ fn what_is_over_a_limit_is_refused_and_leaves_nothing() {
         Ok(())
     });
     assert!(!changed.expect("no failure"), "nothing changed");
-    node.check().expect("as before");
+    node.check().expect("the state is unchanged");
 }

@@ -1,7 +1,6 @@
-//! Random lives of engines beside a plain map, and what goes through the door. See `docs/testing.md`.
+//! Compares random lives of the engine with a model, and counts its disk operations. See `docs/testing.md`.
 
 mod counting;
 mod large;
-mod life;
 mod lives;
 mod readers;

@@ -1,5 +1,5 @@
-//! Readers on the real disk, whose map of the data file shows what the checkpointer writes: whatever a reader holds keeps
-//! its bytes, while batches, checkpoints and the end of the file go on.
+//! On real files, the memory map shows every write of a checkpoint. The values that a reader holds must not change
+//! while batches commit, checkpoints run and the file shrinks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use calamus_engine::replica::FailPoints;
 use calamus_engine::{Database, EngineOptions, ReadTxn};
 
 const TREE: &str = "steady";
-/// Comes and goes, so that the file grows and is cut.
-const PASSING: &str = "passing";
+/// A tree that is repeatedly created and dropped, so that the file grows and shrinks.
+const TRANSIENT: &str = "passing";
 const KEYS: u32 = 2_000;
 const ROUNDS: u32 = 120;
 
@@ -24,7 +24,7 @@ fn open(dir: &Path, fail_points: FailPoints) -> Result<Database> {
     Ok(Database::open_with(Arc::new(RealDisk::new()), dir, options)?)
 }
 
-/// A value of a round: every byte says which.
+/// Every byte of the value is the round number.
 fn value_of(round: u32, key: u32) -> Vec<u8> {
     let bytes = if key.is_multiple_of(97) { 20_000 } else { 40 + key as usize % 200 };
     vec![round as u8; bytes]
@@ -36,10 +36,10 @@ fn write_round(database: &Database, round: u32) -> Result<()> {
         // Every key has the value of one round, so that a snapshot shows one round throughout.
         (0..KEYS).try_for_each(|key| txn.put(TREE, &key.to_be_bytes(), &value_of(round, key)).map(drop))?;
         if round.is_multiple_of(2) {
-            txn.create_tree(PASSING)?;
-            (0..60_u32).try_for_each(|key| txn.put(PASSING, &key.to_be_bytes(), &[round as u8; 9_000]).map(drop))
+            txn.create_tree(TRANSIENT)?;
+            (0..60_u32).try_for_each(|key| txn.put(TRANSIENT, &key.to_be_bytes(), &[round as u8; 9_000]).map(drop))
         } else {
-            txn.drop_tree(PASSING).map(drop)
+            txn.drop_tree(TRANSIENT).map(drop)
         }
     })?;
     Ok(())
@@ -54,9 +54,9 @@ fn is_all(value: &Value<'_>, byte: u8) -> Result<bool> {
     Ok(true)
 }
 
-/// Takes hold of values of a snapshot, all of one round; which.
+/// Loads a sample of a snapshot's values. Returns their round too.
 fn hold(snapshot: &ReadTxn) -> Result<(u8, Vec<Value<'_>>)> {
-    let tree = snapshot.open_tree(TREE)?.context("written before anybody reads")?;
+    let tree = snapshot.open_tree(TREE)?.context("the tree exists before the readers start")?;
     let mut held = Vec::new();
     for key in (0..KEYS).step_by(7) {
         held.push(tree.get(&key.to_be_bytes())?.context("a key that was written")?.value.load()?);
@@ -89,7 +89,7 @@ fn read_until(database: &Database, ended: &AtomicBool) -> Result<u32> {
 }
 
 #[test]
-fn what_readers_hold_never_changes() -> Result<()> {
+fn values_held_by_readers_never_change() -> Result<()> {
     let home = tempfile::tempdir()?;
     let database = open(home.path(), FailPoints::default())?;
     write_round(&database, 1)?;
@@ -112,12 +112,12 @@ fn what_readers_hold_never_changes() -> Result<()> {
             readers.into_iter().map(|reader| reader.join().expect("a reader that panicked")).collect();
         (read, lengths)
     });
-    ensure!(read?.iter().sum::<u32>() > 0, "nobody read anything");
-    ensure!(lengths?.windows(2).any(|pair| pair[1] < pair[0]), "the file was never cut");
+    ensure!(read?.iter().sum::<u32>() > 0, "no reader finished a round");
+    ensure!(lengths?.windows(2).any(|pair| pair[1] < pair[0]), "the file never shrank");
     Ok(())
 }
 
-/// A reader holds values in the map; what it holds is written over, and a checkpoint follows. Whether they stayed.
+/// Whether a reader's mapped values survive an overwrite and a checkpoint.
 fn values_stay(fail_points: FailPoints) -> Result<bool> {
     let home = tempfile::tempdir()?;
     let database = open(home.path(), fail_points)?;
@@ -131,7 +131,7 @@ fn values_stay(fail_points: FailPoints) -> Result<bool> {
 }
 
 #[test]
-fn a_checkpoint_that_ignores_readers_is_found() -> Result<()> {
+fn a_checkpoint_that_ignores_readers_is_detected() -> Result<()> {
     ensure!(values_stay(FailPoints::default())?);
     ensure!(!values_stay(FailPoints::new("checkpoint.ignores_readers"))?, "nothing changed");
     Ok(())

@@ -1,6 +1,5 @@
-//! What a damage came to: found, or harmless; else it is a failure.
+//! Classifies the effect of damage. Damage that is neither detected nor harmless fails the test.
 
-use std::any::Any;
 use std::cell::Cell;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,20 +11,20 @@ use calamus_engine::journal::frame::{Frame, FrameKind};
 use calamus_engine::offline::check_directory;
 use calamus_engine::{Batch, BatchError, Engine, ReadTxn, TreeInfo, TreeKind};
 
-use super::base::{Base, Contents, contents, door, open, place};
+use super::base::{Base, Contents, contents, directory, open, shared};
 
-/// How a damage ended.
+/// The acceptable effects of damage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verdict {
-    /// The directory does not open, and says why.
+    /// Opening fails with an error.
     Refused,
-    /// A read ended with an error.
+    /// A read fails with an error.
     AtRead,
-    /// All reads were right, and the check finds it.
+    /// All reads are correct, and the check finds the damage.
     ByCheck,
-    /// A read was wrong, as it may be with a stale block, and the check finds it.
+    /// A stale block causes a wrong read, and the check finds it.
     StaleByCheck,
-    /// All is right, and nothing that is in use was changed.
+    /// The damage hit only unused bytes.
     Harmless,
 }
 
@@ -33,8 +32,8 @@ pub enum Verdict {
 pub const VERDICTS: [Verdict; 5] =
     [Verdict::Refused, Verdict::AtRead, Verdict::ByCheck, Verdict::StaleByCheck, Verdict::Harmless];
 
-/// A verdict, and whether an assertion ended the changes that were tried afterwards.
-pub struct Judgement {
+/// A verdict, and the message of the assertion that stopped later writes, if any.
+pub struct Outcome {
     pub verdict: Verdict,
     pub asserted: Option<String>,
 }
@@ -43,7 +42,7 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs what may panic; a panic comes back as its message, and prints nothing.
+/// Runs `work`, and returns the message of a panic instead of printing it.
 fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -57,24 +56,21 @@ fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     QUIET.set(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     QUIET.set(false);
-    result.map_err(|panic: Box<dyn Any + Send>| {
-        let text = panic.downcast_ref::<String>().cloned();
-        text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
-    })
+    result.map_err(|panic| calamus_tests::panic_message(&*panic))
 }
 
-/// Looks at a damaged disk.
+/// Checks, opens, reads and changes a damaged directory.
 ///
 /// # Errors
-/// What must not be: a wrong read, an acknowledged write that is missing without a word, a panic.
-pub fn judge(base: &Base, disk: &SimDisk, may_be_stale: bool) -> Result<Judgement, String> {
+/// On a wrong read, the silent loss of an acknowledged write, or an unexpected panic.
+pub fn classify(base: &Base, disk: &SimDisk, may_be_stale: bool) -> Result<Outcome, String> {
     let copy = || disk.crash(CrashChoice::KeepAll);
-    let checked = caught(|| check_directory(&door(&copy()), place(), &mut |_| {}));
+    let checked = caught(|| check_directory(&shared(&copy()), directory(), &mut |_| {}));
     let checked = checked.map_err(|panic| format!("the check panics: {panic}"))?;
     let sound = checked.as_ref().is_ok_and(calamus_engine::offline::DirectoryReport::is_clean);
     let live = copy();
     let opened = caught(|| open(&live)).map_err(|panic| format!("opening panics: {panic}"))?;
-    let without_assertion = |verdict| Ok(Judgement { verdict, asserted: None });
+    let without_assertion = |verdict| Ok(Outcome { verdict, asserted: None });
     let engine = match opened {
         Err(error) if sound => return Err(format!("the check finds nothing, and it does not open: {error}")),
         Err(_) => return without_assertion(Verdict::Refused),
@@ -94,21 +90,23 @@ pub fn judge(base: &Base, disk: &SimDisk, may_be_stale: bool) -> Result<Judgemen
             }
         }
     };
-    let asserted = caught(|| go_on(&engine)).err();
-    // An assertion that names what is broken is how a stale page ends a change. All else is a bug.
+    let asserted = caught(|| change_all_trees(&engine)).err();
+    // A stale page may trip one of the engine's assertions during a write. Any other panic is a bug.
     match &asserted {
-        Some(panic) if is_unnamed(panic) || verdict == Verdict::Harmless => Err(format!("going on panics: {panic}")),
-        _ => Ok(Judgement { verdict, asserted }),
+        Some(panic) if is_language_panic(panic) || verdict == Verdict::Harmless => {
+            Err(format!("writing panics: {panic}"))
+        }
+        _ => Ok(Outcome { verdict, asserted }),
     }
 }
 
-/// Whether a panic is one of the language, and not an assertion of the engine's.
-fn is_unnamed(panic: &str) -> bool {
+/// Whether a panic comes from the language rather than from an assertion in the engine.
+fn is_language_panic(panic: &str) -> bool {
     let signs = ["attempt to ", "index out of", "out of range", "`Option::unwrap()`", "slice index", "unreachable"];
     signs.iter().any(|sign| panic.contains(sign))
 }
 
-/// Reads everything, in every way.
+/// Reads all data through every read API.
 fn reads(engine: &Engine) -> Result<Contents, String> {
     let snapshot = engine.read();
     let text = |error: calamus_engine::ReadError| error.to_string();
@@ -117,9 +115,9 @@ fn reads(engine: &Engine) -> Result<Contents, String> {
         let mut back = snapshot.keys(tree).map_err(text)?.ok_or("a tree that was listed is not there")?;
         let mut left = entries.iter().rev();
         while back.previous().map_err(text)? {
-            let next = left.next().ok_or("more entries on the way back")?;
+            let next = left.next().ok_or("more entries in a backward scan")?;
             if (back.key(), back.version()) != (next.0.as_slice(), next.1.0) {
-                return Err("other entries on the way back".into());
+                return Err("other entries in a backward scan".into());
             }
         }
         let info = snapshot.tree_info(tree).map_err(text)?.ok_or("a tree that was listed is not there")?;
@@ -141,18 +139,19 @@ fn read_entry(snapshot: &ReadTxn, tree: &str, key: &[u8], version: TxnId, value:
     if found.version == version && found.value.to_vec().map_err(text)? == value {
         Ok(())
     } else {
-        Err("a key has another value than its entry".into())
+        Err("a lookup and a scan return different values".into())
     }
 }
 
-/// Reads the values of a key backwards, by themselves, and as a number. A stale page may well have another number of them.
+/// Reads the values of a key backwards and individually. The count is read but not compared, because a stale page may
+/// change it.
 fn read_values(snapshot: &ReadTxn, tree: &str, key: &[u8], values: &[Vec<u8>]) -> Result<(), String> {
     let text = |error: calamus_engine::ReadError| error.to_string();
     let mut back = snapshot.values(tree, key).map_err(text)?;
     let mut left = values.iter().rev();
     while back.previous().map_err(text)? {
         if left.next().is_none_or(|value| value != back.value()) {
-            return Err("other values on the way back".into());
+            return Err("other values in a backward scan".into());
         }
     }
     for value in values.iter().step_by(3) {
@@ -175,15 +174,15 @@ fn difference(expected: &Contents, found: &Contents) -> Option<String> {
     })
 }
 
-/// Whether the node has forgotten a vote. That a quorum has granted it may be forgotten: it votes for nobody else.
+/// Reports a lost vote. Losing only its `committed` flag is safe, because the node still cannot vote for another.
 fn vote_lost(base: &Base, engine: &Engine) -> Option<String> {
     let who = |vote: Option<calamus_engine::Vote>| vote.map(|vote| (vote.term, vote.node));
     let (found, expected): (Option<(Term, Option<RaftId>)>, _) = (who(engine.vote()), who(base.vote));
     (found != expected).then(|| format!("the vote is {found:?}, not {expected:?}"))
 }
 
-/// Changes everything there is. Errors are fine: what cannot be read cannot be changed.
-fn go_on(engine: &Engine) {
+/// Changes every tree. Errors are acceptable, because a damaged page cannot be changed.
+fn change_all_trees(engine: &Engine) {
     let trees = engine.read().list_trees().unwrap_or_default();
     for tree in &trees {
         let _ = change(engine, |batch| (0..60_u32).try_for_each(|number| add(batch, tree, number)));
@@ -197,7 +196,7 @@ fn go_on(engine: &Engine) {
             _ => Vec::new(),
         };
         if *kind == TreeKind::Multi {
-            // Some lists; the trees of values stand behind them.
+            // A sample of the lists, and the last three keys, which have trees of values.
             let own = || keys.iter().filter(|key| key.starts_with(b"key "));
             own().step_by(100).chain(own().rev().take(3)).for_each(|key| change_values(engine, name, key));
         }
@@ -210,7 +209,7 @@ fn go_on(engine: &Engine) {
     let _ = engine.checkpoint();
 }
 
-/// Puts something new into a tree, here and there.
+/// Adds an entry at a pseudo-random key.
 fn add(batch: &mut Batch, tree: &TreeInfo, number: u32) -> Result<(), BatchError> {
     let anywhere = number.wrapping_mul(0x9e37_79b9).to_be_bytes();
     match tree.kind {
@@ -219,7 +218,7 @@ fn add(batch: &mut Batch, tree: &TreeInfo, number: u32) -> Result<(), BatchError
     }
 }
 
-/// Adds values to a key, among those that it has, and takes every second one of those out.
+/// Adds values between the existing values of a key, then removes every second old value.
 fn change_values(engine: &Engine, tree: &str, key: &[u8]) {
     let values: Vec<Vec<u8>> = match engine.read().values(tree, key) {
         Ok(mut cursor) => std::iter::from_fn(|| cursor.next().ok()?.then(|| cursor.value().to_vec())).collect(),
@@ -234,7 +233,7 @@ fn change_values(engine: &Engine, tree: &str, key: &[u8]) {
     });
 }
 
-/// Runs a transaction and commits it, if it comes so far.
+/// Runs and commits a transaction. Returns `None` if any step fails.
 fn change(engine: &Engine, work: impl FnOnce(&mut Batch) -> Result<(), BatchError>) -> Option<()> {
     let mut batch = engine.begin_batch().ok()?;
     batch.begin_txn();
