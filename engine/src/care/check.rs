@@ -37,7 +37,7 @@ pub struct DirectoryReport {
     pub vote: Option<Vote>,
     /// The generation that was checked.
     pub generation: Option<Generation>,
-    /// The journal; `None` if there is none.
+    /// The journal; `None` if it is missing.
     #[doc(hidden)]
     pub journal: Option<Survey>,
     /// The log position of the checked state; `None` before the first entry.

@@ -9,21 +9,21 @@ use crate::engine::rig_test::{commit, create, options};
 use crate::engine::{Engine, OpenError, Vote};
 use crate::tree::page::PAGE_BYTES;
 
-const PLACE: &str = "/db";
+const DIRECTORY: &str = "/db";
 
-fn place() -> &'static Path {
-    Path::new(PLACE)
+fn directory() -> &'static Path {
+    Path::new(DIRECTORY)
 }
 
 fn file(name: &str) -> PathBuf {
-    place().join(name)
+    directory().join(name)
 }
 
-/// Trees of several levels with long values, a checkpoint, a journal that goes on behind it, two votes.
+/// A directory with multi-level trees, long values, two votes, a checkpoint, and one frame after it.
 fn sample() -> SimDisk {
     let sim = SimDisk::new(3);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    let engine = create(&disk, place(), 1);
+    let engine = create(&disk, directory(), 1);
     for term in 1..3 {
         let vote = Vote { term: Term(term), node: Some(RaftId(1)), committed: false };
         engine.save_vote(vote, Box::new(|saved| saved.expect("saved"))).expect("queued");
@@ -31,7 +31,7 @@ fn sample() -> SimDisk {
     let put = |round: u8| {
         commit(&engine, |batch| {
             for tree in ["a", "b"] {
-                batch.create_tree(tree).expect("works");
+                batch.create_tree(tree).unwrap();
                 for key in 0..40_u8 {
                     let length = if key % 9 == 0 { 20_000 } else { 700 };
                     batch.put(tree, &[key, round], &vec![key; length]).expect("fits");
@@ -41,7 +41,7 @@ fn sample() -> SimDisk {
     };
     put(1);
     put(2);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     put(3);
     engine.close();
     drop(engine);
@@ -49,9 +49,9 @@ fn sample() -> SimDisk {
 }
 
 fn check(disk: &SimDisk) -> DirectoryReport {
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
+    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let before = disk.image_hash();
-    let report = check_directory(&door, place(), &mut |_| {}).expect("the directory is there");
+    let report = check_directory(&shared, directory(), &mut |_| {}).expect("the directory is there");
     assert_eq!(disk.image_hash(), before, "a check changes nothing");
     report
 }
@@ -63,25 +63,25 @@ fn kinds(report: &DirectoryReport) -> Vec<FindingKind> {
 }
 
 fn write(disk: &SimDisk, name: &str, offset: u64, bytes: &[u8]) {
-    let open = disk.open(&file(name), OpenMode::Write).expect("there");
-    open.write_at(&[std::io::IoSlice::new(bytes)], offset).expect("works");
-    open.sync_data().expect("works");
+    let open = disk.open(&file(name), OpenMode::Write).unwrap();
+    open.write_at(&[std::io::IoSlice::new(bytes)], offset).unwrap();
+    open.sync_data().unwrap();
 }
 
 fn truncate(disk: &SimDisk, name: &str, length: u64) {
-    let open = disk.open(&file(name), OpenMode::Write).expect("there");
-    open.set_len(length).expect("works");
-    open.sync_data().expect("works");
+    let open = disk.open(&file(name), OpenMode::Write).unwrap();
+    open.set_len(length).unwrap();
+    open.sync_data().unwrap();
 }
 
 fn length(disk: &SimDisk, name: &str) -> u64 {
-    disk.open(&file(name), OpenMode::Read).expect("there").len().expect("works")
+    disk.open(&file(name), OpenMode::Read).unwrap().len().unwrap()
 }
 
 const SEGMENT: &str = "g1/journal/00000000000000000001.seg";
 
 #[test]
-fn troubles_of_every_file_are_in_one_report() {
+fn one_report_lists_the_damage_of_all_files() {
     let disk = sample();
     assert!(check(&disk).is_clean(), "{:?}", check(&disk));
     let pages = length(&disk, "g1/data") / PAGE_BYTES as u64;
@@ -96,15 +96,15 @@ fn troubles_of_every_file_are_in_one_report() {
         assert!(found.contains(&kind), "{kind:?} in {:#?}", report.findings);
     }
     for page in [5, pages - 1] {
-        let page = Some(PageNumber(u32::try_from(page).expect("few")));
+        let page = Some(PageNumber(u32::try_from(page).unwrap()));
         assert!(report.findings.iter().any(|finding| finding.page == page), "{page:?} in {:#?}", report.findings);
     }
-    let journal = report.journal.expect("there");
-    assert_eq!((journal.frames, journal.frames_behind_damage), (0, 2), "the frames behind the bad one are read");
+    let journal = report.journal.unwrap();
+    assert_eq!((journal.frames, journal.frames_behind_damage), (0, 2), "the frames after the damaged one are read");
 }
 
 #[test]
-fn a_directory_without_a_readable_node_meta_is_checked_all_the_same() {
+fn the_check_continues_without_node_meta() {
     let disk = sample();
     truncate(&disk, "node.meta", 0);
     let report = check(&disk);
@@ -116,7 +116,7 @@ fn a_directory_without_a_readable_node_meta_is_checked_all_the_same() {
 }
 
 #[test]
-fn without_a_superblock_every_page_is_looked_at_by_itself() {
+fn without_a_superblock_pages_are_checked_individually() {
     let disk = sample();
     write(&disk, "g1/data", 0, &[0; 512]);
     disk.flip_bit(&file("g1/data"), 6 * PAGE_BYTES as u64 + 77, 0);
@@ -126,7 +126,7 @@ fn without_a_superblock_every_page_is_looked_at_by_itself() {
 }
 
 #[test]
-fn a_bitmap_that_is_lost_is_one_trouble_and_not_one_a_page() {
+fn a_lost_bitmap_is_a_single_finding() {
     let disk = sample();
     disk.flip_bit(&file("g1/data"), PAGE_BYTES as u64 + 100, 0);
     let report = check(&disk);
@@ -134,7 +134,7 @@ fn a_bitmap_that_is_lost_is_one_trouble_and_not_one_a_page() {
 }
 
 #[test]
-fn a_data_file_of_another_length_is_found() {
+fn a_wrong_length_of_the_data_file_is_found() {
     let disk = sample();
     let bytes = length(&disk, "g1/data");
     truncate(&disk, "g1/data", bytes + 3 * PAGE_BYTES as u64);
@@ -142,30 +142,30 @@ fn a_data_file_of_another_length_is_found() {
     truncate(&disk, "g1/data", bytes - PAGE_BYTES as u64);
     assert!(kinds(&check(&disk)).contains(&FindingKind::Length));
     truncate(&disk, "g1/data", 0);
-    assert!(!check(&disk).findings.is_empty(), "a data file with no byte in it");
-    disk.remove_file(&file("g1/data")).expect("works");
+    assert!(!check(&disk).findings.is_empty(), "the data file is empty");
+    disk.remove_file(&file("g1/data")).unwrap();
     assert_eq!(kinds(&check(&disk)), [FindingKind::Unreadable]);
 }
 
-/// An older version of a page has a checksum that fits it: only the digest tells.
+/// A stale page has a valid checksum, so only the digest reveals it.
 #[test]
 fn a_stale_page_is_found_by_the_digest() {
     let disk = sample();
-    let (engine, _) = Engine::open(Arc::new(disk.clone()), place(), options()).expect("opens");
+    let (engine, _) = Engine::open(Arc::new(disk.clone()), directory(), options()).expect("opens");
     for frame in engine.read_frames(LogIndex(2), LogIndex(3), 1).expect("kept") {
         engine.apply(&frame).expect("applies");
     }
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     let data = |disk: &SimDisk| {
-        let mut bytes = vec![0; usize::try_from(length(disk, "g1/data")).expect("small")];
-        disk.open(&file("g1/data"), OpenMode::Read).expect("there").read_exact_at(&mut bytes, 0).expect("works");
+        let mut bytes = vec![0; usize::try_from(length(disk, "g1/data")).unwrap()];
+        disk.open(&file("g1/data"), OpenMode::Read).unwrap().read_exact_at(&mut bytes, 0).unwrap();
         bytes
     };
     let before = data(&disk);
     commit(&engine, |batch| {
         batch.put("a", &[3, 1], &[9; 700]).expect("fits");
     });
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     drop(engine);
     let after = data(&disk);
     let changed = |page: &usize| before.chunks(PAGE_BYTES).nth(*page) != after.chunks(PAGE_BYTES).nth(*page);
@@ -178,16 +178,16 @@ fn a_stale_page_is_found_by_the_digest() {
     assert_eq!(kinds(&report), [FindingKind::Digest], "{:#?}", report.findings);
 }
 
-/// A write of `vote` was acknowledged and never happened, and frames of that term came after it.
+/// Simulates an acknowledged write of `vote` that the disk lost, followed by frames of that term.
 #[test]
 fn a_vote_older_than_the_journal_is_found() {
     let sim = SimDisk::new(3);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    let engine = create(&disk, place(), 1);
+    let engine = create(&disk, directory(), 1);
     let vote = Vote { term: Term(0), node: Some(RaftId(1)), committed: true };
     engine.save_vote(vote, Box::new(|saved| saved.expect("saved"))).expect("queued");
     commit(&engine, |batch| {
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
     });
     engine.close();
     drop(engine);
@@ -197,8 +197,8 @@ fn a_vote_older_than_the_journal_is_found() {
 }
 
 #[test]
-fn what_is_no_directory_of_a_node_is_refused() {
+fn a_directory_without_a_database_is_rejected() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let refused = check_directory(&disk, place(), &mut |_| {});
-    assert!(matches!(refused, Err(OpenError::Missing(_))), "{refused:?}");
+    let rejected = check_directory(&disk, directory(), &mut |_| {});
+    assert!(matches!(rejected, Err(OpenError::Missing(_))), "{rejected:?}");
 }

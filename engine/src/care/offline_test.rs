@@ -11,7 +11,7 @@ use crate::engine::{Engine, OpenError, Vote};
 fn put(engine: &crate::engine::Engine, rounds: std::ops::Range<u32>) {
     for round in rounds {
         commit(engine, |batch| {
-            batch.create_tree("t").expect("works");
+            batch.create_tree("t").unwrap();
             for key in 0..10_u32 {
                 batch.put("t", &(round * 3 + key).to_be_bytes(), &vec![round as u8; 900]).expect("fits");
             }
@@ -20,12 +20,12 @@ fn put(engine: &crate::engine::Engine, rounds: std::ops::Range<u32>) {
 }
 
 #[test]
-fn a_directory_is_checked_without_a_change_and_only_when_no_node_has_it() {
+fn a_directory_can_be_checked_only_when_it_is_closed() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     put(&engine, 0..20);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     put(&engine, 20..30);
     let digest = engine.applied().digest;
     assert!(matches!(check_directory(&disk, home.path(), &mut |_| {}), Err(OpenError::Locked(_))));
@@ -43,9 +43,9 @@ fn every_flipped_byte_of_the_data_file_is_found() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     put(&engine, 0..20);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     drop(engine);
-    let file = std::fs::File::options().read(true).write(true).open(home.path().join("g1/data")).expect("there");
+    let file = std::fs::File::options().read(true).write(true).open(home.path().join("g1/data")).unwrap();
     let length = file.metadata().expect("readable").len();
     for offset in (0..length).step_by(4_099) {
         let mut byte = [0];
@@ -58,10 +58,9 @@ fn every_flipped_byte_of_the_data_file_is_found() {
     assert!(check_directory(&disk, home.path(), &mut |_| {}).expect("readable").is_clean());
 }
 
-/// One slot of each file has rotted: the other one has the same, the check names the file, and a start mends it. With both
-/// rotten no node starts.
+/// With one damaged slot, the check names the file and a start repairs it. With two, the node does not start.
 #[test]
-fn a_flipped_bit_of_a_slot_file_is_found_and_mended() {
+fn a_flipped_bit_in_a_slot_file_is_found_and_repaired() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
@@ -70,11 +69,11 @@ fn a_flipped_bit_of_a_slot_file_is_found_and_mended() {
         engine.save_vote(vote, Box::new(|saved| saved.expect("saved"))).expect("queued");
     }
     put(&engine, 0..3);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     drop(engine);
     for name in ["node.meta", "vote"] {
         let path = home.path().join(name);
-        let file = std::fs::File::options().read(true).write(true).open(&path).expect("there");
+        let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
         let slot_bytes = file.metadata().expect("readable").len() / 2;
         let flip = |offset: u64| {
             let mut byte = [0];
@@ -83,7 +82,7 @@ fn a_flipped_bit_of_a_slot_file_is_found_and_mended() {
         };
         let check = || check_directory(&disk, home.path(), &mut |_| {});
         for slot in 0..2 {
-            // The sequence of the slot's first part, and what follows it.
+            // The sequence number in the slot's first part, and a later byte.
             for offset in [slot * slot_bytes + 8, slot * slot_bytes + 40] {
                 flip(offset);
                 let checked = check().expect("readable");
@@ -91,9 +90,9 @@ fn a_flipped_bit_of_a_slot_file_is_found_and_mended() {
                 let finding = &checked.findings[0];
                 assert_eq!((finding.kind, &finding.file), (FindingKind::OneSlot, &path), "{finding}");
                 assert!(finding.what.contains(&format!("slot {slot}")), "{finding}");
-                assert!(checked.pages.is_some_and(|pages| pages.is_clean()), "it goes on with the other slot");
+                assert!(checked.pages.is_some_and(|pages| pages.is_clean()), "the check uses the other slot");
                 let (engine, report) =
-                    Engine::open(disk.clone(), home.path(), options()).expect("the other one is whole");
+                    Engine::open(disk.clone(), home.path(), options()).expect("the other slot is intact");
                 assert_eq!(report.mended_slots.len(), 1);
                 assert_eq!(engine.vote().map(|vote| vote.term), Some(Term(3)));
                 drop(engine);

@@ -10,23 +10,23 @@ use crate::engine::rig_test::{commit, create};
 use crate::tree::page::{PAGE_BYTES, PageKind};
 
 #[test]
-fn every_page_is_taken_apart_and_a_flipped_byte_is_seen() {
+fn every_page_is_decoded_and_damage_is_reported() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     commit(&engine, |batch| {
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         for key in 0..100_u32 {
             batch.put("t", &key.to_be_bytes(), &[7; 900]).expect("fits");
         }
         batch.put("t", b"large", &[9; 20_000]).expect("fits");
-        batch.create_multi_tree("m").expect("works");
+        batch.create_multi_tree("m").unwrap();
         for value in 0..400_u32 {
             batch.add("m", b"tree", &value.to_be_bytes()).expect("fits");
             batch.add("m", b"list", &(value % 5).to_be_bytes()).expect("fits");
         }
     });
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     assert!(matches!(inspect_page(&disk, home.path(), PageNumber(0)), Err(OpenError::Locked(_))));
     drop(engine);
 
@@ -57,10 +57,10 @@ fn every_page_is_taken_apart_and_a_flipped_byte_is_seen() {
     assert!(children >= 10, "{children}");
 
     let leaf = leaf.expect("there are leaves");
-    let file = std::fs::File::options().write(true).open(home.path().join("g1/data")).expect("there");
-    // The number of slots: the checksum does not fit, and slots and cells overlap.
+    let file = std::fs::File::options().write(true).open(home.path().join("g1/data")).unwrap();
+    // A huge slot count breaks the checksum, and makes slots and cells overlap.
     file.write_all_at(&[0xff, 0xff], u64::from(leaf.0) * PAGE_BYTES as u64 + 10).expect("writable");
-    let report = inspect_page(&disk, home.path(), leaf).expect("readable").expect("there");
+    let report = inspect_page(&disk, home.path(), leaf).expect("readable").unwrap();
     assert_ne!(report.checksum, report.computed);
     assert_eq!(report.damage.as_deref(), Some("slots and cells overlap"));
 }

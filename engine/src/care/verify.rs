@@ -110,9 +110,9 @@ impl CheckReport {
 }
 
 /// A set of page numbers, with one bit for each page of the file.
-pub(super) struct PageBits(Vec<u64>);
+pub(super) struct PageNumberSet(Vec<u64>);
 
-impl PageBits {
+impl PageNumberSet {
     pub fn new(page_count: u32) -> Self {
         Self(vec![0; page_count.div_ceil(64) as usize])
     }
@@ -139,8 +139,8 @@ struct FileCheck<'s, S: ?Sized> {
     report: CheckReport,
     page_count: u32,
     newest: TxnId,
-    allocated: PageBits,
-    reached: PageBits,
+    allocated: PageNumberSet,
+    reached: PageNumberSet,
     /// For each group of pages, whether its bitmap is readable.
     has_bitmap: Vec<bool>,
     /// Collects the trees while the tree of trees is walked; `None` afterwards.
@@ -242,7 +242,7 @@ fn read<'s, S: PageSource + ?Sized>(
 
 impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
     fn new(source: &'s S, page_count: u32) -> Self {
-        let (allocated, reached) = (PageBits::new(page_count), PageBits::new(page_count));
+        let (allocated, reached) = (PageNumberSet::new(page_count), PageNumberSet::new(page_count));
         let (report, named) = (CheckReport::default(), Some(Vec::new()));
         Self { source, report, page_count, newest: TxnId(0), allocated, reached, has_bitmap: Vec::new(), named }
     }

@@ -1,4 +1,4 @@
-//! Each kind of problem, planted, is found and named.
+//! Injects each kind of problem, and checks that it is reported.
 
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
 
@@ -7,7 +7,7 @@ use crate::tree::btree::{PageSource, PageStore, TreeState, insert};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, PageKind, checksum};
 
-/// A sealed state with two trees, and the states of those.
+/// A sealed store with two trees, and their states.
 fn sound() -> (TestStore, TreeState, TreeState) {
     let (mut store, mut first, mut second) = (TestStore::new(), TreeState::default(), TreeState::default());
     for key in 0..500_u32 {
@@ -20,7 +20,7 @@ fn sound() -> (TestStore, TreeState, TreeState) {
     (store.sealed(&[("first", first), ("second", second)]), first, second)
 }
 
-/// Changes a page, with a checksum that fits again.
+/// Changes a page and recomputes its checksum.
 fn change(store: &mut TestStore, number: PageNumber, apply: impl FnOnce(&mut Page)) {
     let page = store.page_mut(number).unwrap();
     apply(page);
@@ -60,7 +60,7 @@ fn a_sound_state_is_clean_and_counted() {
 }
 
 #[test]
-fn a_superblock_that_is_none_ends_the_check() {
+fn an_invalid_superblock_ends_the_check() {
     let (mut store, ..) = sound();
     change(&mut store, PageNumber(0), |page| page.bytes_mut()[16] ^= 1);
     assert_found(&store, PageNumber(0), "wrong magic");
@@ -68,7 +68,7 @@ fn a_superblock_that_is_none_ends_the_check() {
 }
 
 #[test]
-fn a_page_lost_and_a_page_taken_twice() {
+fn an_unreachable_page_and_a_page_with_two_parents() {
     let (mut store, first, _) = sound();
     let lost = store.allocate(1).unwrap();
     change(&mut store, lost, |page| page.set_kind(PageKind::Leaf));
@@ -99,7 +99,7 @@ fn bitmaps_and_trees_disagree() {
 }
 
 #[test]
-fn a_free_page_with_a_byte() {
+fn a_free_page_that_is_not_zero() {
     let (mut store, ..) = sound();
     let free = (2..store.page_count).map(PageNumber).find(|number| store.page(*number).unwrap().is_zero()).unwrap();
     store.page_mut(free).unwrap().bytes_mut()[4000] = 1;

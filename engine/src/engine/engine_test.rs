@@ -16,7 +16,7 @@ use crate::tree::btree::ReadError;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 #[test]
-fn what_is_committed_is_there_after_reopening() {
+fn commits_survive_reopening() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
@@ -29,7 +29,7 @@ fn what_is_committed_is_there_after_reopening() {
     drop(engine);
     for checkpoint in [false, true, false] {
         let (engine, report) = Engine::open(disk.clone(), home.path(), options()).expect("opens");
-        // Nothing behind it in the journal says that the last frame is committed; the consensus does.
+        // No later frame marks the last frame as committed, so the caller must apply it.
         if engine.applied().txn_id == TxnId(0) {
             let frame = engine
                 .read_frames(calamus_disk::ids::LogIndex(0), calamus_disk::ids::LogIndex(1), 1)
@@ -40,7 +40,7 @@ fn what_is_committed_is_there_after_reopening() {
         assert_eq!(contents(&engine, "t"), BTreeMap::from([(b"k".to_vec(), b"v".to_vec())]), "{report:?}");
         check(&engine);
         if checkpoint {
-            engine.checkpoint().expect("works");
+            engine.checkpoint().unwrap();
         }
     }
     let (engine, _) = Engine::open(disk, home.path(), options()).expect("opens");
@@ -52,16 +52,16 @@ fn a_rolled_back_transaction_leaves_the_rest_of_its_batch() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
-    let mut batch = engine.begin_batch().expect("memory");
+    let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
-    batch.create_tree("t").expect("new");
+    batch.create_tree("t").unwrap();
     batch.put("t", b"a", b"1").expect("fits");
     assert_eq!(batch.commit_txn(), Some(TxnId(1)));
     batch.begin_txn();
     batch.put("t", b"a", &[7; 100_000]).expect("fits");
     batch.put("t", b"b", &[8; 3_000]).expect("fits");
-    batch.delete_range("t", Bound::Unbounded, Bound::Unbounded).expect("works");
-    batch.create_tree("u").expect("new");
+    batch.delete_range("t", Bound::Unbounded, Bound::Unbounded).unwrap();
+    batch.create_tree("u").unwrap();
     batch.rollback_txn();
     batch.begin_txn();
     batch.put("t", b"c", b"3").expect("fits");
@@ -82,11 +82,11 @@ fn dropping_staged_batches_goes_back_to_the_applied_state() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     commit(&engine, |batch| {
-        batch.create_tree("t").expect("new");
+        batch.create_tree("t").unwrap();
         batch.put("t", b"kept", b"1").expect("fits");
     });
     for round in 0..3_u8 {
-        let mut batch = engine.begin_batch().expect("memory");
+        let mut batch = engine.begin_batch().unwrap();
         batch.begin_txn();
         batch.put("t", &[b'x', round], &[round; 9_000]).expect("fits");
         batch.commit_txn();
@@ -103,7 +103,7 @@ fn dropping_staged_batches_goes_back_to_the_applied_state() {
 }
 
 #[test]
-fn a_large_value_written_over_one_that_is_equal_or_nearly_so_is_whole_in_the_record() {
+fn overwriting_a_large_value_with_a_similar_one_records_all_of_it() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let leader = create(&disk, &home.path().join("leader"), 1);
@@ -114,7 +114,7 @@ fn a_large_value_written_over_one_that_is_equal_or_nearly_so_is_whole_in_the_rec
             value[place] += 1;
         }
         let frame = commit(&leader, |batch| {
-            batch.create_tree("t").expect("works");
+            batch.create_tree("t").unwrap();
             batch.put("t", b"k", &value).expect("fits");
         })
         .expect("a new version");
@@ -126,7 +126,7 @@ fn a_large_value_written_over_one_that_is_equal_or_nearly_so_is_whole_in_the_rec
             bytes[start as usize..].chunks(PAGE_BYTES).take(value.len().div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
         let mut found: Vec<u8> = pages.flat_map(|page| &page[PAGE_HEADER_BYTES..]).copied().collect();
         found.truncate(length as usize);
-        assert!(found == value, "the value stands whole in the record");
+        assert!(found == value, "the record contains the whole value");
         append(&follower, vec![frame.clone()]);
         follower.apply(&frame).expect("applies");
         assert_eq!(contents(&follower, "t"), BTreeMap::from([(b"k".to_vec(), value.clone())]));
@@ -139,21 +139,21 @@ fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let small = EngineOptions { version_bytes_limit: 128 << 10, ..options() };
-    let engine = Engine::create(disk.clone(), home.path(), &identity(1), DatabaseId(9), small).expect("new");
+    let engine = Engine::create(disk.clone(), home.path(), &identity(1), DatabaseId(9), small).unwrap();
     let put = |round: u8| {
         commit(&engine, |batch| {
-            batch.create_tree("t").expect("works");
+            batch.create_tree("t").unwrap();
             batch.put("t", &[round], &[round; 12_000]).expect("fits");
         });
     };
     put(1);
     let reader = engine.read();
-    let at = engine.checkpoint().expect("works").at;
+    let at = engine.checkpoint().unwrap().at;
     for round in 2..=11 {
         put(round);
     }
     assert!(matches!(reader.get("t", &[1]), Err(ReadError::Expired)), "versions take far more than their bound");
-    assert_eq!(engine.checkpoint().expect("works").at, at, "the reader may still hold slices");
+    assert_eq!(engine.checkpoint().unwrap().at, at, "the reader may still hold slices");
     drop(engine);
     drop(reader);
     let (engine, _) = Engine::open(disk, home.path(), small).expect("opens");
@@ -162,8 +162,8 @@ fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
         engine.apply(&engine.read_frames(index, index.next(), 1).expect("kept")[0]).expect("applies");
     }
     assert_eq!(contents(&engine, "t").len(), 11);
-    engine.checkpoint().expect("works");
-    assert_eq!(engine.checkpointed(), engine.applied(), "no reader is in the way any more");
+    engine.checkpoint().unwrap();
+    assert_eq!(engine.checkpointed(), engine.applied(), "no reader blocks the checkpoint");
     check(&engine);
 }
 
@@ -173,14 +173,14 @@ fn a_record_that_does_not_build_on_the_state_is_void() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     let frame = commit(&engine, |batch| {
-        batch.create_tree("t").expect("new");
+        batch.create_tree("t").unwrap();
     })
     .expect("changed something");
     // The same record again, under the next index: it builds on txn 0, and the state is txn 1.
     let again = Frame::encode(FrameKind::Record, LogId::new(2, 1), None, engine.last_chain(), frame.payload().clone());
     append(&engine, vec![again.clone()]);
     let before = engine.applied();
-    assert_eq!(engine.apply(&again).expect("a defined case"), Applied::Void);
+    assert_eq!(engine.apply(&again).unwrap(), Applied::Void);
     let after = engine.applied();
     assert_eq!((after.txn_id, after.digest), (before.txn_id, before.digest));
     assert_eq!(after.log_id, Some(LogId::new(2, 1)));
@@ -195,7 +195,7 @@ fn a_flipped_byte_in_a_page_version_stops_the_follower_at_the_next_change() {
     let follower = create(&disk, &home.path().join("follower"), 2);
     for value in [b"1", b"2"] {
         let frame = commit(&leader, |batch| {
-            batch.create_tree("t").expect("works");
+            batch.create_tree("t").unwrap();
             batch.put("t", b"k", value).expect("fits");
         })
         .expect("changed something");
@@ -215,7 +215,7 @@ fn a_flipped_byte_in_a_page_version_stops_the_follower_at_the_next_change() {
 fn flip_a_leaf(engine: &Engine) {
     let store = engine.core.store();
     let read = engine.read();
-    let root = read.tree("t").expect("readable").expect("there").root.expect("not empty");
+    let root = read.tree("t").expect("readable").unwrap().root.expect("not empty");
     let txn = read.txn_id();
     drop(read);
     let Some(crate::store::versions::Image::Page(page)) = store.versions.newest_at(root, txn) else {
@@ -233,24 +233,24 @@ fn a_batch_staged_on_another_batch_of_the_same_txn_id_is_void() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     let stage = |value: &[u8]| {
-        let mut batch = engine.begin_batch().expect("memory");
+        let mut batch = engine.begin_batch().unwrap();
         batch.begin_txn();
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         batch.put("t", b"k", value).expect("fits");
         batch.commit_txn();
         batch.seal(1).expect("fits").expect("changed something")
     };
     let first = stage(b"first");
-    // Its outcome is not known; it is dropped here, and two batches are staged in its place.
+    // The outcome of the first batch is unknown. Drop it, and stage two others instead.
     engine.drop_staged();
     let (second, third) = (stage(b"second"), stage(b"third"));
     assert_eq!((second.first_txn, third.first_txn), (TxnId(1), TxnId(2)));
-    // The log has all three. The third builds on txn 1, and txn 1 is applied: but it is another txn 1.
+    // The log gets all three. The third builds on txn 1, but a different txn 1 was applied.
     let mut applied = Vec::new();
     for staged in [first, second, third] {
         let frame = frame_of(&engine, &staged);
         append(&engine, vec![frame.clone()]);
-        applied.push(engine.apply(&frame).expect("a defined case"));
+        applied.push(engine.apply(&frame).unwrap());
     }
     assert!(matches!(applied[0], Applied::Record { .. }));
     assert_eq!(applied[1..], [Applied::Void, Applied::Void]);
@@ -259,13 +259,13 @@ fn a_batch_staged_on_another_batch_of_the_same_txn_id_is_void() {
 }
 
 #[test]
-fn the_fixed_part_of_a_record_is_what_it_was() {
+fn the_record_header_matches_its_golden_bytes() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     let base = engine.applied().digest;
     let frame = commit(&engine, |batch| {
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         batch.put("t", b"k", b"v").expect("fits");
     })
     .expect("changed something");
@@ -291,37 +291,36 @@ fn the_fixed_part_of_a_record_is_what_it_was() {
     assert_eq!(hex(&frame.payload().bytes()[..104]), expected.concat());
 }
 
-/// Fills more than one group of pages and empties it again: the second group's bitmap page is free then too, and the
-/// digest, the file and a follower know it.
+/// Grows the file into a second group of pages, then empties it. The digest and the file must drop that group's bitmap.
 #[test]
-fn a_group_that_comes_and_goes_takes_its_bitmap_with_it() {
+fn an_emptied_group_frees_its_bitmap() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let large = EngineOptions {
         journal: JournalOptions { segment_bytes: 32 << 20, mode: JournalMode::Inline, ..JournalOptions::default() },
         ..options()
     };
-    let engine = Engine::create(disk, home.path(), &identity(1), DatabaseId(9), large).expect("new");
+    let engine = Engine::create(disk, home.path(), &identity(1), DatabaseId(9), large).unwrap();
     let value = vec![5; 8 << 20];
     let mut number = 0_u8;
     while u64::from(crate::tree::alloc::PAGES_PER_GROUP) >= engine.status().page_count {
         commit(&engine, |batch| {
-            batch.create_tree("t").expect("works");
+            batch.create_tree("t").unwrap();
             batch.put("t", &[number], &value).expect("fits");
         });
         number += 1;
-        engine.purge(engine.applied().log_id.expect("not empty")).expect("only noted");
-        engine.checkpoint().expect("works");
+        engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+        engine.checkpoint().unwrap();
     }
     commit(&engine, |batch| {
-        batch.drop_tree("t").expect("works");
+        batch.drop_tree("t").unwrap();
     });
     assert!(engine.status().page_count < 100);
     let read = engine.read();
     let report = check_pages(&read, &mut |_| {}).expect("readable");
     assert!(report.is_clean(), "{report:?}");
-    assert_eq!(report.digest, engine.applied().digest, "the digest forgets the bitmap");
+    assert_eq!(report.digest, engine.applied().digest, "the digest excludes the freed bitmap");
     drop(read);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     assert_eq!(data_bytes(home.path()).len() as u64, engine.status().page_count * 8192);
 }

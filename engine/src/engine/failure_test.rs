@@ -1,4 +1,4 @@
-//! Checkpoints that fail: for good, or for want of space.
+//! Checkpoints that fail permanently or run out of space.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,16 +11,16 @@ use calamus_disk::{Disk, LosingDisk, RealDisk, SimDisk};
 use super::rig_test::{catch_up, check, commit, contents, identity, options};
 use super::{Engine, EngineOptions};
 
-/// Far above what anything here takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Far longer than any of these tests needs.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn make(disk: Arc<dyn Disk>, directory: &Path, options: EngineOptions) -> Engine {
-    Engine::create(disk, directory, &identity(1), DatabaseId(9), options).expect("new")
+fn create(disk: Arc<dyn Disk>, directory: &Path, options: EngineOptions) -> Engine {
+    Engine::create(disk, directory, &identity(1), DatabaseId(9), options).unwrap()
 }
 
 fn put(engine: &Engine, key: u8) {
     commit(engine, |batch| {
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         batch.put("t", &[key], &[key; 20_000]).expect("fits");
     });
 }
@@ -35,18 +35,18 @@ fn eager() -> EngineOptions {
 }
 
 #[test]
-fn a_checkpoint_without_space_is_tried_again_and_loses_nothing() {
+fn a_checkpoint_without_space_can_be_retried_and_loses_nothing() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    let engine = make(disk.clone(), Path::new("/db"), options());
+    let engine = create(disk.clone(), Path::new("/db"), options());
     put(&engine, 0);
     engine.checkpoint().expect("there is space");
     let used = (1 << 50) - disk.free_bytes(Path::new("/db")).expect("known");
-    // Room for a part of the pages.
-    for room in [0, 30_000] {
+    // Leave space for none, then for some of the pages.
+    for free in [0, 30_000] {
         sim.set_space_limit(None);
         let used = used.max((1 << 50) - disk.free_bytes(Path::new("/db")).expect("known"));
-        sim.set_space_limit(Some(used + room));
+        sim.set_space_limit(Some(used + free));
         let before = engine.checkpointed();
         put(&engine, 1);
         put(&engine, 2);
@@ -56,7 +56,7 @@ fn a_checkpoint_without_space_is_tried_again_and_loses_nothing() {
         put(&engine, 3);
         check(&engine);
         assert_eq!(contents(&engine, "t"), expected(0..4));
-        // What a kill leaves here is recovered.
+        // A kill at this point must be recoverable.
         let left: Arc<dyn Disk> = Arc::new(sim.crash(calamus_disk::CrashChoice::KeepAll));
         let (recovered, _) = Engine::open(left, Path::new("/db"), options()).expect("opens");
         catch_up(&recovered);
@@ -72,13 +72,13 @@ fn a_checkpoint_without_space_is_tried_again_and_loses_nothing() {
 }
 
 #[test]
-fn checkpoints_go_on_by_themselves_when_space_returns() {
+fn background_checkpoints_resume_when_space_returns() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
-    let engine = make(Arc::new(disk.clone()), home.path(), eager());
-    let (finished, heard) = mpsc::channel();
+    let engine = create(Arc::new(disk.clone()), home.path(), eager());
+    let (finished, results) = mpsc::channel();
     engine.on_checkpoint(Box::new(move || {
-        // Nobody listens any more once the test has ended.
+        // The receiver is gone after the test ends.
         let _ = finished.send(());
     }));
     disk.set_space_limit(Some(0));
@@ -87,33 +87,33 @@ fn checkpoints_go_on_by_themselves_when_space_returns() {
     assert!(engine.checkpoint().expect_err("no space").is_no_space());
     assert_eq!(engine.status().failed, None);
     disk.set_space_limit(None);
-    heard.recv_timeout(PATIENCE).expect("a checkpoint finishes");
+    results.recv_timeout(TIMEOUT).expect("a checkpoint finishes");
     put(&engine, 3);
     put(&engine, 4);
-    heard.recv_timeout(PATIENCE).expect("the next one, too");
+    results.recv_timeout(TIMEOUT).expect("the next one, too");
     assert_eq!(engine.status().failed, None);
 }
 
 #[test]
-fn a_failed_sync_of_the_data_file_is_never_tried_again_and_writers_are_refused() {
+fn a_failed_data_sync_is_never_retried_and_writers_are_rejected() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
-    let engine = make(Arc::new(disk.clone()), home.path(), options());
+    let engine = create(Arc::new(disk.clone()), home.path(), options());
     put(&engine, 1);
     disk.fail_data_syncs(true);
-    engine.checkpoint().expect_err("no sync");
+    let error = engine.checkpoint().expect_err("the sync fails");
     disk.fail_data_syncs(false);
-    engine.checkpoint().expect_err("what the failed sync did is not known");
+    engine.checkpoint().expect_err("a failed sync is permanent");
     assert!(engine.begin_batch().is_err());
-    assert!(engine.status().failed.is_some_and(|why| why.contains("told to fail")));
-    assert_eq!(contents(&engine, "t"), expected(1..2), "reads go on");
+    assert_eq!(engine.status().failed, Some(error.to_string()));
+    assert_eq!(contents(&engine, "t"), expected(1..2), "reads still work");
 }
 
 #[test]
-fn a_checkpoint_that_a_reader_held_back_begins_when_the_reader_has_gone_and_nothing_more_is_written() {
+fn a_blocked_checkpoint_starts_when_the_reader_closes_without_further_writes() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let engine = make(Arc::new(RealDisk::new()), home.path(), eager());
-    // The thread looks while the reader is there, in one of these at least.
+    let engine = create(Arc::new(RealDisk::new()), home.path(), eager());
+    // In at least one round, the thread should wake up while the reader is open.
     for round in 0..20 {
         let reader = engine.read();
         put(&engine, 2 * round);
@@ -122,7 +122,7 @@ fn a_checkpoint_that_a_reader_held_back_begins_when_the_reader_has_gone_and_noth
         drop(reader);
         let started = Instant::now();
         while engine.checkpointed().log_id < engine.applied().log_id {
-            assert!(started.elapsed() < PATIENCE, "in round {round} no checkpoint begins");
+            assert!(started.elapsed() < TIMEOUT, "in round {round} no checkpoint begins");
             std::thread::yield_now();
         }
     }
@@ -131,7 +131,7 @@ fn a_checkpoint_that_a_reader_held_back_begins_when_the_reader_has_gone_and_noth
 #[test]
 fn a_panic_of_the_checkpoint_thread_is_a_failure() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let engine = make(Arc::new(RealDisk::new()), home.path(), eager());
+    let engine = create(Arc::new(RealDisk::new()), home.path(), eager());
     engine.on_checkpoint(Box::new(|| panic!("an observer of a test panics")));
     put(&engine, 1);
     put(&engine, 2);
@@ -140,7 +140,7 @@ fn a_panic_of_the_checkpoint_thread_is_a_failure() {
         if let Some(why) = engine.status().failed {
             break why;
         }
-        assert!(started.elapsed() < PATIENCE, "the panic is never noted");
+        assert!(started.elapsed() < TIMEOUT, "the panic is never reported");
         std::thread::yield_now();
     };
     assert!(why.contains("an observer of a test panics"), "{why}");
@@ -148,12 +148,12 @@ fn a_panic_of_the_checkpoint_thread_is_a_failure() {
 }
 
 #[test]
-fn a_sync_of_node_meta_that_hangs_holds_up_no_question_about_the_engine() {
-    let engine = make(Arc::new(SimDisk::new(1)), Path::new("/db"), options());
+fn a_stalled_sync_of_node_meta_blocks_no_status_query() {
+    let engine = create(Arc::new(SimDisk::new(1)), Path::new("/db"), options());
     let _syncing = engine.core.meta.lock();
     let (asked, (answer, answers)) = (engine.clone(), mpsc::channel());
     std::thread::spawn(move || {
         answer.send((asked.identity(), asked.checkpointed(), asked.status(), asked.purge_limit())).is_ok()
     });
-    answers.recv_timeout(PATIENCE).expect("none of them waits for the sync");
+    answers.recv_timeout(TIMEOUT).expect("none of them waits for the sync");
 }

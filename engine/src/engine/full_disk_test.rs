@@ -1,4 +1,4 @@
-//! A disk that is full: what is refused, what still goes, and that all of it goes on when there is space again.
+//! Which writes a full disk rejects, and how the engine resumes when space returns.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,8 +16,8 @@ use crate::{BatchError, Database, WriteError};
 const HOME: &str = "/db";
 const SEGMENT_BYTES: u64 = 256 << 10;
 const VALUE_BYTES: usize = 20_000;
-/// Far above what anything here takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Far longer than any of these tests needs.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn small() -> EngineOptions {
     EngineOptions {
@@ -37,26 +37,26 @@ fn used(disk: &SimDisk) -> u64 {
     (1 << 50) - disk.free_bytes(Path::new(HOME)).expect("known")
 }
 
-/// What a thread of the engine does by itself where there is one.
+/// Does the work of the background thread.
 fn tend(engine: &Engine) {
-    engine.tend_space().expect("what is given back can be");
+    engine.tend_space().expect("segments can be released");
     if engine.space().level != SpaceLevel::Normal {
         match engine.checkpoint() {
             Ok(_) => {}
             Err(error) => assert!(error.is_no_space(), "{error}"),
         }
-        engine.tend_space().expect("what is given back can be");
+        engine.tend_space().expect("segments can be released");
     }
     assert_eq!(engine.status().failed, None);
 }
 
-/// A database and what it must hold.
-struct Life {
+/// A database and its expected contents.
+struct TrackedDatabase {
     database: Database,
     held: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Life {
+impl TrackedDatabase {
     fn begin(disk: &SimDisk, options: EngineOptions) -> Self {
         let database = open(disk, options);
         database.write(|txn| txn.create_tree("t").map(drop)).expect("there is space");
@@ -67,7 +67,7 @@ impl Life {
         self.database.engine()
     }
 
-    /// Puts or deletes; whether it was taken. A refusal leaves nothing.
+    /// Puts or deletes a key. Returns whether the write was accepted.
     fn change(&mut self, key: u16, fill: Option<u8>) -> bool {
         let name = key.to_be_bytes();
         let value = fill.map(|fill| vec![fill; VALUE_BYTES]);
@@ -99,8 +99,8 @@ impl Life {
         check(self.engine());
     }
 
-    /// The next process finds the same, killed or with the power gone.
-    fn verify_left(&self, disk: &SimDisk, options: EngineOptions) {
+    /// Checks that the contents survive a kill and a power cut.
+    fn verify_after_crash(&self, disk: &SimDisk, options: EngineOptions) {
         for left in [disk.kill(), disk.crash(CrashChoice::LoseAll), disk.crash(CrashChoice::Seeded(7))] {
             let database = open(&left, options);
             assert_eq!(contents(database.engine(), "t"), self.held);
@@ -110,152 +110,154 @@ impl Life {
 }
 
 #[test]
-fn what_is_refused_depends_on_the_level_and_deletes_make_room() {
+fn the_space_level_decides_on_writes_and_deletes_free_space() {
     let disk = SimDisk::new(1);
-    let mut life = Life::begin(&disk, small());
-    assert_eq!(life.engine().space().reserve_bytes, 4 << 20, "taken before anything else");
+    let mut tracked = TrackedDatabase::begin(&disk, small());
+    assert_eq!(tracked.engine().space().reserve_bytes, 4 << 20, "the reserve is filled first");
     disk.set_space_limit(Some(used(&disk) + (6 << 20)));
     let mut key = 0;
-    while life.change_or_tend(key, Some(1)) {
+    while tracked.change_or_tend(key, Some(1)) {
         key += 1;
     }
     assert!(key > 50, "{key} entries fit 6 MiB without the marks");
-    assert_eq!(life.engine().space().level, SpaceLevel::NoGrowth);
-    assert!(life.change_or_tend(0, Some(2)), "in place");
-    life.verify();
-    life.verify_left(&disk, small());
+    assert_eq!(tracked.engine().space().level, SpaceLevel::NoGrowth);
+    assert!(tracked.change_or_tend(0, Some(2)), "an overwrite is accepted");
+    tracked.verify();
+    tracked.verify_after_crash(&disk, small());
 
-    // Somebody else takes all there is: the reserve is left.
+    // Another program fills the disk, so only the reserve remains.
     disk.set_space_limit(Some(used(&disk)));
-    assert_eq!(life.engine().space().free_bytes, Some(0));
-    tend(life.engine());
-    assert_eq!(life.engine().space().level, SpaceLevel::DeletesOnly);
-    assert!(!life.change_or_tend(0, Some(3)), "not even in place");
+    assert_eq!(tracked.engine().space().free_bytes, Some(0));
+    tend(tracked.engine());
+    assert_eq!(tracked.engine().space().level, SpaceLevel::DeletesOnly);
+    assert!(!tracked.change_or_tend(0, Some(3)), "even an overwrite is rejected");
     assert!(
-        life.database.write(|txn| txn.get("t", b"x").map(drop)).is_ok(),
-        "what changes nothing is no matter of space"
+        tracked.database.write(|txn| txn.get("t", b"x").map(drop)).is_ok(),
+        "a read-only transaction needs no space"
     );
     for key in (10..key).rev() {
-        assert!(life.change_or_tend(key, None), "{:?}", life.engine().space());
+        assert!(tracked.change_or_tend(key, None), "{:?}", tracked.engine().space());
     }
-    life.verify();
-    life.verify_left(&disk, small());
+    tracked.verify();
+    tracked.verify_after_crash(&disk, small());
 
-    // The deleted ones have made room: nobody had to do anything else.
-    tend(life.engine());
-    tend(life.engine());
-    assert_eq!(life.engine().space().level, SpaceLevel::Normal, "{:?}", life.engine().space());
-    assert_eq!(life.engine().space().reserve_bytes, 4 << 20, "the reserve is whole");
-    assert!(life.change(0, Some(4)));
-    life.verify();
+    // The deletes alone have freed enough space.
+    tend(tracked.engine());
+    tend(tracked.engine());
+    assert_eq!(tracked.engine().space().level, SpaceLevel::Normal, "{:?}", tracked.engine().space());
+    assert_eq!(tracked.engine().space().reserve_bytes, 4 << 20, "the reserve is full");
+    assert!(tracked.change(0, Some(4)));
+    tracked.verify();
 }
 
 #[test]
-fn nothing_is_taken_when_the_reserve_is_used_up_and_all_is_when_there_is_space() {
+fn an_empty_reserve_rejects_all_writes_until_space_returns() {
     let disk = SimDisk::new(2);
-    let mut life = Life::begin(&disk, small());
-    assert!(life.change(0, Some(1)));
-    life.engine().core.reserve.give(u64::MAX);
+    let mut tracked = TrackedDatabase::begin(&disk, small());
+    assert!(tracked.change(0, Some(1)));
+    tracked.engine().core.reserve.give(u64::MAX);
     disk.set_space_limit(Some(used(&disk)));
-    assert_eq!(life.engine().space().level, SpaceLevel::Full);
-    assert!(!life.change(0, None));
-    assert!(!life.engine().has_room_for(1));
-    life.verify();
-    life.verify_left(&disk, small());
+    assert_eq!(tracked.engine().space().level, SpaceLevel::Full);
+    assert!(!tracked.change(0, None));
+    assert!(!tracked.engine().has_room_for(1));
+    tracked.verify();
+    tracked.verify_after_crash(&disk, small());
     disk.set_space_limit(None);
-    assert!(life.change(1, Some(1)), "it looks each time");
-    tend(life.engine());
-    assert_eq!(life.engine().space().reserve_bytes, 4 << 20, "the reserve is whole again");
-    life.verify();
+    assert!(tracked.change(1, Some(1)), "each write measures the space again");
+    tend(tracked.engine());
+    assert_eq!(tracked.engine().space().reserve_bytes, 4 << 20, "the reserve is full again");
+    tracked.verify();
 }
 
-/// The disk is full after any number of bytes: so every call that takes space is once the first that finds none.
+/// The disk fills up after a varying number of bytes, so that different calls are the first to fail.
 #[test]
-fn wherever_the_disk_is_full_first_nothing_half_is_left_and_it_goes_on() {
+fn a_full_disk_at_any_point_leaves_no_partial_write() {
     for turn in 0..16_u64 {
         let disk = SimDisk::new(turn);
-        let mut life = Life::begin(&disk, small());
+        let mut tracked = TrackedDatabase::begin(&disk, small());
         disk.set_space_limit(Some(used(&disk) + turn * 251_003));
-        let mut taken = 0;
+        let mut accepted = 0;
         for step in 0..60_u16 {
             let fill = (step % 5 != 4).then_some(step as u8);
-            taken += u32::from(life.change(step % 40, fill));
+            accepted += u32::from(tracked.change(step % 40, fill));
             if step % 7 == 3 {
-                tend(life.engine());
+                tend(tracked.engine());
             }
             if step % 20 == 13 {
-                life.verify_left(&disk, small());
+                tracked.verify_after_crash(&disk, small());
             }
         }
-        life.verify();
+        tracked.verify();
         disk.set_space_limit(None);
         for key in 0..40 {
-            assert!(life.change_or_tend(key, Some(9)), "limit {turn}: there is space again");
+            assert!(tracked.change_or_tend(key, Some(9)), "limit {turn}: there is space again");
         }
-        life.engine().checkpoint().expect("there is space again");
-        life.verify();
-        let held = std::mem::take(&mut life.held);
-        drop(life);
-        assert_eq!(contents(open(&disk, small()).engine(), "t"), held, "limit {turn}, {taken} taken");
+        tracked.engine().checkpoint().expect("there is space again");
+        tracked.verify();
+        let held = std::mem::take(&mut tracked.held);
+        drop(tracked);
+        assert_eq!(contents(open(&disk, small()).engine(), "t"), held, "limit {turn}, {accepted} accepted");
     }
 }
 
-/// Somebody takes the space between the look and the use: the reserve makes up for it, call by call.
+/// The space disappears between admission and the write, so the reserve must provide it.
 #[test]
 fn a_segment_or_a_checkpoint_that_finds_no_space_takes_it_from_the_reserve() {
     let space = SpaceOptions { reserve_bytes: 32 * SEGMENT_BYTES, ..SpaceOptions::default() };
     let options = EngineOptions { space, ..small() };
-    let mut struck = 0;
+    let mut injected = 0;
     for (turn, part) in ["spare-1", "spare-2", "spare-3", "data"].into_iter().enumerate() {
         for after in 0..3 {
             let disk = SimDisk::new(turn as u64);
-            let mut life = Life::begin(&disk, options);
+            let mut tracked = TrackedDatabase::begin(&disk, options);
             disk.plan(Trouble::new(Fault::NoSpace).of(part).after(after));
             for step in 0..30 {
-                assert!(life.change(step, Some(1)));
+                assert!(tracked.change(step, Some(1)));
                 if step % 8 == 7 {
-                    life.engine().checkpoint().expect("the reserve has space");
+                    tracked.engine().checkpoint().expect("the reserve has space");
                 }
             }
-            struck += disk.faults_happened();
-            life.verify();
-            life.verify_left(&disk, options);
+            injected += disk.faults_happened();
+            tracked.verify();
+            tracked.verify_after_crash(&disk, options);
         }
     }
-    assert!(struck > 3, "{struck} calls found no space");
+    assert!(injected > 3, "{injected} calls found no space");
 }
 
-/// Without a reserve, and without having asked: what was appended waits, and is told nothing, until there is space.
+/// These appends skip admission, and there is no reserve. Their callbacks wait until space returns.
 #[test]
 fn a_journal_that_finds_no_space_waits_for_it() {
     let disk = SimDisk::new(3);
     let journal = JournalOptions { mode: JournalMode::Threaded, ..small().journal };
     let options = EngineOptions { journal, space: SpaceOptions::default(), ..small() };
-    let life = Life::begin(&disk, options);
-    let engine = life.engine();
+    let tracked = TrackedDatabase::begin(&disk, options);
+    let engine = tracked.engine();
     disk.set_space_limit(Some(used(&disk) - SEGMENT_BYTES));
-    let (done, heard) = mpsc::channel();
+    let (done, results) = mpsc::channel();
     for key in 0..40_u8 {
-        let mut batch = engine.begin_batch().expect("memory");
+        let mut batch = engine.begin_batch().unwrap();
         batch.begin_txn();
         batch.put("t", &[key], &[key; VALUE_BYTES]).expect("fits");
         batch.commit_txn();
         let frame = frame_of(engine, &batch.seal(1).expect("fits").expect("changed"));
         let done = done.clone();
-        engine.append(vec![frame], Box::new(move |outcome| done.send((key, outcome)).expect("heard"))).expect("taken");
+        engine
+            .append(vec![frame], Box::new(move |outcome| done.send((key, outcome)).expect("the test waits")))
+            .expect("accepted");
     }
     let started = Instant::now();
     while !engine.status().starved {
-        assert!(started.elapsed() < PATIENCE, "it never waits for space: {:?}", engine.space());
+        assert!(started.elapsed() < TIMEOUT, "it never waits for space: {:?}", engine.space());
         std::thread::yield_now();
     }
-    let before = heard.try_iter().count();
+    let before = results.try_iter().count();
     assert!(before < 40 && engine.status().failed.is_none());
     assert!(!engine.has_room_for(1));
     disk.set_space_limit(None);
     for key in before..40 {
-        let (told, outcome) = heard.recv_timeout(PATIENCE).expect("there is space again");
-        assert_eq!(usize::from(told), key);
+        let (acknowledged, outcome) = results.recv_timeout(TIMEOUT).expect("there is space again");
+        assert_eq!(usize::from(acknowledged), key);
         outcome.expect("written");
     }
     assert!(!engine.status().starved);
@@ -268,25 +270,27 @@ fn a_journal_that_finds_no_space_waits_for_it() {
 fn a_closed_engine_waits_for_no_space() {
     let disk = SimDisk::new(4);
     let journal = JournalOptions { mode: JournalMode::Threaded, ..small().journal };
-    let life = Life::begin(&disk, EngineOptions { journal, space: SpaceOptions::default(), ..small() });
-    let engine = life.engine().clone();
+    let tracked = TrackedDatabase::begin(&disk, EngineOptions { journal, space: SpaceOptions::default(), ..small() });
+    let engine = tracked.engine().clone();
     disk.set_space_limit(Some(1));
-    let (done, heard) = mpsc::channel();
+    let (done, results) = mpsc::channel();
     for _ in 0..40 {
         let frame = {
-            let mut batch = engine.begin_batch().expect("memory");
+            let mut batch = engine.begin_batch().unwrap();
             batch.begin_txn();
             batch.put("t", b"k", &[1; VALUE_BYTES]).expect("fits");
             batch.commit_txn();
             frame_of(&engine, &batch.seal(1).expect("fits").expect("changed"))
         };
         let done = done.clone();
-        engine.append(vec![frame], Box::new(move |outcome| done.send(outcome).expect("heard"))).expect("taken");
+        engine
+            .append(vec![frame], Box::new(move |outcome| done.send(outcome).expect("the test waits")))
+            .expect("accepted");
     }
     engine.close();
     drop(done);
-    let outcomes: Vec<_> = heard.iter().collect();
-    assert_eq!(outcomes.len(), 40, "each is told");
-    let refused = outcomes.iter().skip_while(|outcome| outcome.is_ok());
-    assert!(refused.clone().count() > 0 && refused.clone().all(Result::is_err));
+    let outcomes: Vec<_> = results.iter().collect();
+    assert_eq!(outcomes.len(), 40, "every callback runs");
+    let rejected = outcomes.iter().skip_while(|outcome| outcome.is_ok());
+    assert!(rejected.clone().count() > 0 && rejected.clone().all(Result::is_err));
 }

@@ -1,4 +1,4 @@
-//! Opening and making directories: who may, and when.
+//! Locking and validation when a directory is created or opened.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use calamus_disk::{Disk, DiskInFront, RealDisk, SimDisk};
 
 use super::rig_test::{catch_up, check, commit, contents, create, identity, options};
 use super::{Engine, EngineOptions, OpenError, Paths};
-use crate::engine::recovery::Damage;
+use crate::engine::recovery::DirectoryDamage;
 use crate::journal::{JournalMode, JournalOptions};
 use crate::store::AppliedState;
 use crate::store::meta::NodeMeta;
@@ -25,10 +25,10 @@ fn a_directory_is_locked_as_long_as_a_reader_or_a_batch_is_open() {
         let directory = home.path().join(format!("{mode:?}"));
         let journal = JournalOptions { mode, ..options().journal };
         let options = EngineOptions { journal, background: mode == JournalMode::Threaded, ..options() };
-        let engine = Engine::create(disk.clone(), &directory, &identity(1), DatabaseId(9), options).expect("new");
+        let engine = Engine::create(disk.clone(), &directory, &identity(1), DatabaseId(9), options).unwrap();
         let put = |engine: &Engine, key: &[u8]| {
             commit(engine, |batch| {
-                batch.create_tree("t").expect("works");
+                batch.create_tree("t").unwrap();
                 batch.put("t", key, &[key[0]; 20_000]).expect("fits");
             });
         };
@@ -42,19 +42,19 @@ fn a_directory_is_locked_as_long_as_a_reader_or_a_batch_is_open() {
             reader.get("t", b"a").expect("readable").is_some() && reader.get("t", b"b").expect("readable").is_none()
         );
         drop(reader);
-        let engine = open().expect("nobody has it");
+        let engine = open().expect("the directory is unlocked");
         catch_up(&engine);
         assert_eq!(contents(&engine, "t").into_keys().collect::<Vec<_>>(), [b"a".to_vec(), b"b".to_vec()]);
         check(&engine);
-        let batch = engine.begin_batch().expect("memory");
+        let batch = engine.begin_batch().unwrap();
         drop(engine);
         assert!(matches!(open(), Err(OpenError::Locked(_))), "a batch is open");
         drop(batch);
-        check(&open().expect("nobody has it"));
+        check(&open().expect("the directory is unlocked"));
     }
 }
 
-/// The real disk; counts how often a lock was taken.
+/// A real disk that counts acquired locks.
 #[derive(Default)]
 struct LockCounter {
     real: RealDisk,
@@ -73,44 +73,43 @@ impl DiskInFront for LockCounter {
 }
 
 #[test]
-fn making_a_database_takes_the_lock_once_and_looks_only_behind_it() {
+fn create_takes_the_lock_once_and_before_any_check() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let counter = Arc::new(LockCounter::default());
     let disk: Arc<dyn Disk> = counter.clone();
-    let make = || Engine::create(disk.clone(), home.path(), &identity(1), DatabaseId(9), options());
-    let engine = make().expect("a new directory");
-    assert_eq!(counter.taken.load(Ordering::Relaxed), 1, "nobody can come between making and opening");
-    assert!(matches!(make(), Err(OpenError::Locked(_))), "whoever has it may be making it just now");
+    let try_create = || Engine::create(disk.clone(), home.path(), &identity(1), DatabaseId(9), options());
+    let engine = try_create().expect("a new directory");
+    assert_eq!(counter.taken.load(Ordering::Relaxed), 1, "the lock is held from creating to opening");
+    assert!(matches!(try_create(), Err(OpenError::Locked(_))), "the lock holder may still be creating the database");
     drop(engine);
-    assert!(matches!(make(), Err(OpenError::Exists(_))));
+    assert!(matches!(try_create(), Err(OpenError::Exists(_))));
 }
 
-/// A frame that was written has the log id that its chain value says, and before the first one the chain value is known.
-/// A `node.meta` may say what it likes.
+/// The log id and the chain value in `node.meta` must both match the journal, even for an empty log.
 #[test]
-fn a_checkpoint_that_no_log_was_ever_at_is_of_another_history() {
-    let refused = |checkpointed: bool, change: fn(&mut AppliedState)| {
+fn a_checkpoint_that_does_not_match_the_log_is_rejected() {
+    let rejected = |checkpointed: bool, change: fn(&mut AppliedState)| {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let directory = Path::new("/node");
         let engine = create(&disk, directory, 1);
-        // The second one says that the first is committed.
+        // The second frame marks the first as committed.
         for tree in ["t", "u"] {
             commit(&engine, |batch| drop(batch.create_tree(tree)));
         }
         if checkpointed {
-            engine.checkpoint().expect("works");
+            engine.checkpoint().unwrap();
         }
         drop(engine);
         let path = Paths::meta(directory);
-        let payload = SlotFile::read(&*disk, &path, SLOT_BYTES).expect("sound");
-        let mut meta = NodeMeta::decode(&payload).expect("sound");
+        let payload = SlotFile::read(&*disk, &path, SLOT_BYTES).expect("undamaged");
+        let mut meta = NodeMeta::decode(&payload).expect("undamaged");
         assert_eq!(meta.checkpoint.log_id.is_some(), checkpointed);
         change(&mut meta.checkpoint);
         meta.target = meta.checkpoint.clone();
-        SlotFile::open(&*disk, &path, SLOT_BYTES).expect("sound").0.write(&meta.encode()).expect("works");
+        SlotFile::open(&*disk, &path, SLOT_BYTES).expect("undamaged").0.write(&meta.encode()).unwrap();
         let opened = Engine::open(disk, directory, options()).map(drop);
-        assert!(matches!(opened, Err(OpenError::Damaged { damage: Damage::OtherHistory, .. })), "{opened:?}");
+        assert!(matches!(opened, Err(OpenError::Damaged { damage: DirectoryDamage::OtherHistory, .. })), "{opened:?}");
     };
-    refused(true, |checkpoint| checkpoint.log_id = checkpoint.log_id.map(|log_id| LogId::new(9, log_id.index.0)));
-    refused(false, |checkpoint| checkpoint.chain ^= 1);
+    rejected(true, |checkpoint| checkpoint.log_id = checkpoint.log_id.map(|log_id| LogId::new(9, log_id.index.0)));
+    rejected(false, |checkpoint| checkpoint.chain ^= 1);
 }

@@ -1,4 +1,4 @@
-//! Checkpoints beside commits: they are spread, they stop no writes, and nobody waits for one that takes its time.
+//! Paced checkpoints with concurrent commits, on real files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,26 +32,26 @@ fn put(database: &Database, from: u64, count: u64) {
 }
 
 #[test]
-fn commits_go_on_beside_checkpoints() {
+fn commits_continue_during_checkpoints() {
     let directory = tempfile::tempdir().unwrap();
     let options = EngineOptions { checkpoint_journal_bytes: 2 << 20, ..EngineOptions::default() };
     let (_, database) = open(directory.path(), options);
-    let (mut commits, mut beside) = (0_u64, 0_u64);
+    let (mut commits, mut during) = (0_u64, 0_u64);
     let began = Instant::now();
     while database.engine().status().checkpoints < 3 {
-        assert!(began.elapsed() < Duration::from_secs(120), "{commits} commits, {beside} of them beside a checkpoint");
+        assert!(began.elapsed() < Duration::from_secs(120), "{commits} commits, {during} of them during a checkpoint");
         put(&database, commits * 4 % 4_000, 4);
         commits += 1;
-        beside += u64::from(database.engine().is_checkpointing());
+        during += u64::from(database.engine().is_checkpointing());
     }
-    // Paced, a checkpoint takes three quarters of the time until the next one; at full speed it would be a few commits.
-    assert!(beside > commits / 10, "{beside} of {commits} commits beside a checkpoint");
+    // A paced checkpoint takes three quarters of the interval. At full speed it would overlap only a few commits.
+    assert!(during > commits / 10, "{during} of {commits} commits during a checkpoint");
 }
 
 #[test]
-fn who_needs_a_checkpoint_does_not_wait_for_one_that_is_spread() {
+fn an_explicit_checkpoint_speeds_up_a_paced_one() {
     let directory = tempfile::tempdir().unwrap();
-    // A journal that will not grow so far while this runs: left alone, the checkpoint takes a minute.
+    // The journal never reaches this size, so an undisturbed checkpoint would take a minute.
     let options = EngineOptions { checkpoint_journal_bytes: 1 << 40, background: false, ..EngineOptions::default() };
     let (_, database) = open(directory.path(), options);
     for part in 0..20 {
@@ -80,9 +80,9 @@ fn who_needs_a_checkpoint_does_not_wait_for_one_that_is_spread() {
     assert!(took < Duration::from_secs(20), "{took:?}");
 }
 
-/// One sync of everything would keep the journal waiting for as long as the disk needs for all of it.
+/// A single sync of all pages would stall the journal for its whole duration.
 #[test]
-fn the_disk_gets_pages_in_pieces() {
+fn a_checkpoint_syncs_in_pieces() {
     let directory = tempfile::tempdir().unwrap();
     let options = EngineOptions { background: false, ..EngineOptions::default() };
     let (disk, database) = open(directory.path(), options);

@@ -1,4 +1,4 @@
-//! What a pin keeps, until when, and what its owner is told.
+//! How pins limit purging, and how they are lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::rig_test::{commit, identity, options};
 use super::{Engine, EngineOptions, PinError};
 use crate::journal::JournalOptions;
 
-/// An engine that keeps no more of its journal than it must.
+/// An engine without journal retention.
 fn engine(name: &str) -> Engine {
     let journal = JournalOptions { segment_bytes: 64 << 10, ..options().journal };
     let options = EngineOptions { retention_bytes: 0, journal, ..options() };
@@ -19,26 +19,27 @@ fn engine(name: &str) -> Engine {
     Engine::create(disk, &Path::new("/").join(name), &identity(1), DatabaseId(9), options).expect("a new directory")
 }
 
-/// Writes at least `bytes` of journal, and some KiB more at most. Its frames take less than that: writes fill whole blocks.
+/// Writes `bytes` of journal, or up to a few KiB more. The frames are smaller than that, because writes fill whole
+/// blocks.
 fn write(engine: &Engine, bytes: u64) {
     let end = engine.status().journal_bytes_written + bytes;
     while engine.status().journal_bytes_written < end {
         commit(engine, |batch| {
-            batch.create_tree("t").expect("works");
+            batch.create_tree("t").unwrap();
             batch.put("t", b"k", &[7; 4000]).expect("fits");
         });
     }
 }
 
-/// Purges all that may go; the first frame that stayed.
+/// Purges as much as possible. Returns the first remaining frame.
 fn purge(engine: &Engine) -> LogIndex {
-    engine.purge(engine.applied().log_id.expect("not empty")).expect("only noted");
-    engine.checkpoint().expect("works");
+    engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+    engine.checkpoint().unwrap();
     engine.core.store().journal.first_kept().next_index()
 }
 
 #[test]
-fn a_pin_keeps_the_journal_until_it_is_dropped_and_lets_go_as_it_advances() {
+fn a_pin_keeps_the_journal_until_it_advances_or_is_dropped() {
     let engine = engine("node");
     let pin = engine.pin("feed", LogIndex(0), u64::MAX).expect("nothing is purged yet");
     write(&engine, 512 << 10);
@@ -54,7 +55,7 @@ fn a_pin_keeps_the_journal_until_it_is_dropped_and_lets_go_as_it_advances() {
     write(&engine, 4 << 10);
     let first = purge(&engine);
     assert!(first > LogIndex(0) && first <= middle, "{first}");
-    pin.advance(LogIndex(0)).expect("it does not go back");
+    pin.advance(LogIndex(0)).expect("moving backwards is ignored");
     assert_eq!(pin.from(), middle);
     pin.check().expect("not lost");
 
@@ -65,29 +66,29 @@ fn a_pin_keeps_the_journal_until_it_is_dropped_and_lets_go_as_it_advances() {
 }
 
 #[test]
-fn a_pin_that_keeps_too_much_is_lost_and_its_owner_is_told() {
+fn a_pin_over_its_limit_is_lost_and_reports_it() {
     let engine = engine("node");
     let (few, many) = (engine.pin("few", LogIndex(0), 100 << 10), engine.pin("many", LogIndex(0), 10 << 20));
     let (few, many) = (few.expect("pinned"), many.expect("pinned"));
     write(&engine, 48 << 10);
     purge(&engine);
-    few.check().expect("not yet too much");
+    few.check().expect("within the limit");
     write(&engine, 256 << 10);
-    assert_eq!(purge(&engine), LogIndex(0), "the other one keeps it");
-    let error = few.check().expect_err("too much");
+    assert_eq!(purge(&engine), LogIndex(0), "the other pin keeps the journal");
+    let error = few.check().expect_err("over the limit");
     let PinError::Overrun { name, from, held_bytes, max_bytes } = &error else { panic!("{error}") };
     assert_eq!((name.as_str(), *from, *max_bytes), ("few", LogIndex(0), 100 << 10));
     assert!(*held_bytes > 100 << 10 && error.to_string().contains("\"few\""), "{error}");
-    assert_eq!(few.advance(LogIndex(9)), Err(error), "it does not come back");
+    assert_eq!(few.advance(LogIndex(9)), Err(error), "a lost pin stays lost");
     let names: Vec<String> = engine.pins().into_iter().map(|pin| pin.name).collect();
     assert_eq!(names, ["many"]);
     drop(many);
     write(&engine, 4 << 10);
-    assert!(purge(&engine) > LogIndex(0), "one that is lost keeps nothing");
+    assert!(purge(&engine) > LogIndex(0), "a lost pin keeps nothing");
 }
 
 #[test]
-fn what_is_purged_cannot_be_pinned_and_what_is_to_come_can() {
+fn future_frames_can_be_pinned_but_purged_frames_cannot() {
     let engine = engine("node");
     write(&engine, 256 << 10);
     let oldest = purge(&engine);
@@ -100,9 +101,8 @@ fn what_is_purged_cannot_be_pinned_and_what_is_to_come_can() {
     assert!(purge(&engine) <= next && early.check().is_ok());
 }
 
-/// A pin that was given names frames that are there, whatever purges meanwhile.
 #[test]
-fn no_purge_takes_what_was_just_pinned() {
+fn a_concurrent_purge_never_removes_a_pinned_frame() {
     let engine = engine("node");
     write(&engine, 64 << 10);
     let ended = AtomicBool::new(false);
@@ -127,21 +127,20 @@ fn no_purge_takes_what_was_just_pinned() {
 }
 
 #[test]
-fn a_pin_goes_along_when_the_node_is_seeded_unless_its_frames_do_not() {
+fn a_pin_survives_seeding_unless_its_frames_are_missing() {
     let (source, target) = (engine("source"), engine("target"));
     write(&source, 256 << 10);
     purge(&source);
     let end = source.applied().log_id.expect("not empty").index.next();
     let (low, high) = (target.pin("low", LogIndex(0), u64::MAX), target.pin("high", end, u64::MAX));
     let (low, high) = (low.expect("pinned"), high.expect("pinned"));
-    let (mut stream, mut receiver) =
-        (source.seed_source(u64::MAX).expect("a source"), target.seed_receiver().expect("one"));
+    let (mut stream, mut receiver) = (source.seed_source(u64::MAX).expect("a source"), target.seed_receiver().unwrap());
     assert_eq!(source.pins()[0].name, "seeding");
     while let Some(chunk) = stream.next(1 << 20).expect("readable") {
         receiver.feed(chunk).expect("a good stream");
     }
     receiver.finish().expect("switched");
-    let error = low.check().expect_err("its frames did not come");
+    let error = low.check().expect_err("the seed lacks its frames");
     assert!(matches!(&error, PinError::Replaced { from: LogIndex(0), oldest, .. } if *oldest <= end), "{error}");
     high.check().expect("its frames are still to come");
     write(&target, 256 << 10);

@@ -1,4 +1,4 @@
-//! What tests of an engine are written with: a small one, its frames, and what it holds.
+//! Helpers for tests of the engine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -53,12 +53,7 @@ pub(crate) fn frame_of(engine: &Engine, staged: &Staged) -> Frame {
 
 /// Runs `work` as one transaction of one batch and commits it.
 pub(crate) fn commit(engine: &Engine, work: impl FnOnce(&mut Batch)) -> Option<Frame> {
-    let mut batch = engine.begin_batch().expect("memory");
-    batch.begin_txn();
-    work(&mut batch);
-    batch.commit_txn();
-    let staged = batch.seal(1).expect("it fits")?;
-    let frame = frame_of(engine, &staged);
+    let frame = commit_later(engine, work)?;
     append(engine, vec![frame.clone()]);
     engine.apply(&frame).expect("applies");
     Some(frame)
@@ -68,22 +63,22 @@ pub(crate) fn check(engine: &Engine) {
     let read = engine.read();
     let report = check_pages(&read, &mut |_| {}).expect("readable");
     assert!(report.is_clean(), "{report:?}");
-    assert_eq!(report.digest, engine.applied().digest, "the digest is the pages'");
+    assert_eq!(report.digest, engine.applied().digest, "the digest matches the pages");
 }
 
 pub(crate) fn contents(engine: &Engine, tree: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let read = engine.read();
     let mut found = BTreeMap::new();
     let Some(mut cursor) = read.cursor(tree).expect("readable") else { return found };
-    let mut there = cursor.first().expect("readable");
-    while there {
+    let mut on_entry = cursor.first().expect("readable");
+    while on_entry {
         found.insert(cursor.key().to_vec(), cursor.value().to_vec().expect("readable"));
-        there = cursor.next().expect("readable");
+        on_entry = cursor.next().expect("readable");
     }
     found
 }
 
-/// Applies what recovery left to the consensus.
+/// Applies the frames that recovery left to the consensus layer.
 pub(crate) fn catch_up(engine: &Engine) {
     let state = engine.log_state();
     let from = engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
@@ -94,9 +89,9 @@ pub(crate) fn catch_up(engine: &Engine) {
     }
 }
 
-/// Runs `work` as one transaction of one batch that is appended and applied later.
+/// Stages `work` as one transaction, and returns its frame without appending it.
 pub(super) fn commit_later(engine: &Engine, work: impl FnOnce(&mut Batch)) -> Option<Frame> {
-    let mut batch = engine.begin_batch().expect("memory");
+    let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
     work(&mut batch);
     batch.commit_txn();

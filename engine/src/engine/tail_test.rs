@@ -1,4 +1,4 @@
-//! What a reader that follows the journal shows, and when it waits, ends and fails.
+//! Which frames a tail returns, and when it waits, ends and fails.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ fn engine(name: &str) -> Engine {
 
 fn put(engine: &Engine, length: usize) -> Frame {
     let work = |batch: &mut crate::Batch| {
-        batch.create_tree("t").expect("works");
+        batch.create_tree("t").unwrap();
         batch.put("t", b"k", &vec![length as u8; length]).expect("fits");
     };
     commit(engine, work).expect("changed something")
 }
 
 fn purge(engine: &Engine) {
-    engine.purge(engine.applied().log_id.expect("not empty")).expect("only noted");
-    engine.checkpoint().expect("works");
+    engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+    engine.checkpoint().unwrap();
 }
 
-/// What it shows without waiting.
-fn shown(tail: &mut JournalTail) -> Vec<Frame> {
+/// The frames that are available without waiting.
+fn available(tail: &mut JournalTail) -> Vec<Frame> {
     let mut frames = Vec::new();
     while let TailNext::Frame(frame) = tail.next_within(Duration::ZERO).expect("readable") {
         frames.push(frame);
@@ -49,48 +49,48 @@ fn blank(engine: &Engine, term: u64) -> Frame {
 }
 
 #[test]
-fn it_shows_what_is_committed_and_never_what_may_be_cut() {
+fn a_tail_returns_only_committed_frames() {
     let engine = engine("node");
     let mut tail = engine.tail(LogIndex(0));
-    assert!(shown(&mut tail).is_empty());
+    assert!(available(&mut tail).is_empty());
     let first = put(&engine, 100);
     let later = commit_later(&engine, |batch| assert!(batch.put("t", b"later", b"").expect("fits").is_none()));
     let later = later.expect("changed something");
     append(&engine, vec![later.clone()]);
     assert!(engine.log_state().durable == Some(later.log_id()), "it is durable, and not committed");
-    assert_eq!(shown(&mut tail), [first]);
-    // A leader of a later term has another frame in its place.
+    assert_eq!(available(&mut tail), [first]);
+    // The leader of a later term replaces the frame.
     engine.drop_staged();
     engine.cut_after(engine.applied().log_id, Box::new(|outcome| outcome.expect("durable"))).expect("queued");
-    assert!(shown(&mut tail).is_empty());
+    assert!(available(&mut tail).is_empty());
     let other = blank(&engine, 2);
     append(&engine, vec![other.clone()]);
-    assert!(shown(&mut tail).is_empty());
+    assert!(available(&mut tail).is_empty());
     engine.apply(&other).expect("applies");
-    assert_eq!(shown(&mut tail), [other]);
+    assert_eq!(available(&mut tail), [other]);
     assert_eq!(tail.position(), LogIndex(2));
-    // One that begins later shows the same from there on, and one that begins at the end waits.
-    assert_eq!(shown(&mut engine.tail(LogIndex(1))).len(), 1);
-    assert!(shown(&mut engine.tail(LogIndex(2))).is_empty());
+    // A tail may start at any index. One that starts at the end waits.
+    assert_eq!(available(&mut engine.tail(LogIndex(1))).len(), 1);
+    assert!(available(&mut engine.tail(LogIndex(2))).is_empty());
 }
 
 #[test]
-fn what_is_applied_before_it_is_durable_here_is_shown_when_it_is() {
+fn an_applied_frame_is_returned_only_once_it_is_durable() {
     let disk = SimDisk::new(1);
     let journal = JournalOptions { mode: JournalMode::Threaded, ..options().journal };
     let options = EngineOptions { journal, ..options() };
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let engine = Engine::create(disk, Path::new("/node"), &identity(1), DatabaseId(9), options).expect("new");
+    let engine = Engine::create(disk, Path::new("/node"), &identity(1), DatabaseId(9), options).unwrap();
     let first = put(&engine, 100);
     let mut tail = engine.tail(LogIndex(0));
-    assert_eq!(shown(&mut tail), [first]);
+    assert_eq!(available(&mut tail), [first]);
     let (release, released) = std::sync::mpsc::channel::<()>();
     let held_up = move || released.recv().map_or(Ok(()), Ok);
     engine.core.store().journal.run_in_order(Box::new(held_up), Box::new(drop)).expect("open");
     let frame = blank(&engine, 1);
     engine.append(vec![frame.clone()], Box::new(drop)).expect("queued");
     engine.apply(&frame).expect("applies");
-    assert!(shown(&mut tail).is_empty());
+    assert!(available(&mut tail).is_empty());
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| tail.next());
         release.send(()).expect("it waits");
@@ -99,24 +99,27 @@ fn what_is_applied_before_it_is_durable_here_is_shown_when_it_is() {
 }
 
 #[test]
-fn what_is_purged_before_it_is_read_is_named_and_a_pin_keeps_it() {
+fn a_purged_frame_is_reported_and_a_pin_prevents_that() {
     let engine = engine("node");
     let frames: Vec<Frame> = (0..30).map(|_| put(&engine, 20_000)).collect();
     let (mut slow, mut pinned) = (engine.tail(LogIndex(0)), engine.tail(LogIndex(0)));
     let pin = engine.pin("tail", LogIndex(0), u64::MAX).expect("nothing is purged");
     purge(&engine);
-    assert_eq!(shown(&mut pinned), frames);
+    assert_eq!(available(&mut pinned), frames);
     drop(pin);
     put(&engine, 100);
     purge(&engine);
     let oldest = engine.core.store().journal.first_kept().next_index();
     let error = slow.next_within(Duration::ZERO).expect_err("purged");
     assert!(matches!(error, TailError::Purged { next: LogIndex(0), oldest: found } if found == oldest), "{error}");
-    assert_eq!(shown(&mut engine.tail(oldest)).len() as u64, engine.applied().log_id.unwrap().index.0 + 1 - oldest.0);
+    assert_eq!(
+        available(&mut engine.tail(oldest)).len() as u64,
+        engine.applied().log_id.unwrap().index.0 + 1 - oldest.0
+    );
 }
 
 #[test]
-fn closing_it_or_the_engine_ends_its_wait() {
+fn closing_the_tail_or_the_engine_ends_the_wait() {
     let engine = engine("node");
     let first = put(&engine, 100);
     let mut tail = engine.tail(LogIndex(1));
@@ -134,27 +137,27 @@ fn closing_it_or_the_engine_ends_its_wait() {
         frames
     });
     drop((closer, engine));
-    assert_eq!(waiting.join().expect("no panic"), [first], "what stays is shown before");
+    assert_eq!(waiting.join().expect("no panic"), [first], "the committed frames are returned first");
 }
 
 #[test]
-fn when_the_journal_fails_it_shows_what_stays_and_says_why_no_more_comes() {
+fn a_failed_journal_returns_its_committed_frames_and_then_the_error() {
     let disk = SimDisk::new(1);
-    let door: Arc<dyn Disk> = Arc::new(disk.clone());
-    let engine = Engine::create(door, Path::new("/node"), &identity(1), DatabaseId(9), options()).expect("new");
+    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+    let engine = Engine::create(shared, Path::new("/node"), &identity(1), DatabaseId(9), options()).unwrap();
     let first = put(&engine, 100);
     let mut tail = engine.tail(LogIndex(0));
-    // Of the segment that is written: the one behind it may be prepared at this moment, and fail without harm.
+    // Name the active segment. A failed sync of a spare segment would be harmless.
     disk.fail_next_sync_of(Path::new("00000000000000000001.seg"));
     engine.append(vec![blank(&engine, 1)], Box::new(drop)).expect("it was open");
     assert_eq!(tail.next().expect("readable"), Some(first));
-    let error = tail.next().expect_err("nothing comes any more");
+    let error = tail.next().expect_err("the journal has failed");
     assert!(error.to_string().contains("injected"), "{error}");
 }
 
-/// A writer that recycles segments as it goes, and a reader that pins its place: it sees each frame once, in order.
+/// The writer keeps recycling segments. A pinned tail must see each frame once, in order.
 #[test]
-fn it_keeps_up_with_a_writer_through_segments_and_recycling() {
+fn a_pinned_tail_follows_a_writer_across_recycled_segments() {
     let engine = engine("node");
     let mut tail = engine.tail(LogIndex(0));
     let pin = engine.pin("tail", LogIndex(0), u64::MAX).expect("nothing is purged");
@@ -181,7 +184,7 @@ fn it_keeps_up_with_a_writer_through_segments_and_recycling() {
 }
 
 #[test]
-fn it_goes_on_in_a_new_generation_if_that_has_what_it_read() {
+fn a_tail_continues_after_seeding_if_the_history_matches() {
     let (source, target, other) = (engine("source"), engine("target"), engine("other"));
     let frames: Vec<Frame> = (0..5).map(|_| put(&source, 3_000)).collect();
     for frame in &frames[..3] {
@@ -191,11 +194,11 @@ fn it_goes_on_in_a_new_generation_if_that_has_what_it_read() {
     put(&other, 7);
     let (mut tail, mut lost, mut foreign) =
         (target.tail(LogIndex(0)), target.tail(LogIndex(0)), other.tail(LogIndex(0)));
-    assert_eq!(shown(&mut tail), frames[..3]);
-    assert_eq!(shown(&mut foreign).len(), 1);
-    // A seeding begins behind the finished checkpoint: at frame 3 in the one, at frame 1 in the other.
+    assert_eq!(available(&mut tail), frames[..3]);
+    assert_eq!(available(&mut foreign).len(), 1);
+    // A seeded journal starts after the source's checkpoint: at frame 3 for `target`, at frame 1 for `other`.
     let seed = |from: &Engine, to: &Engine| {
-        let (mut stream, mut receiver) = (from.seed_source(u64::MAX).expect("one"), to.seed_receiver().expect("one"));
+        let (mut stream, mut receiver) = (from.seed_source(u64::MAX).unwrap(), to.seed_receiver().unwrap());
         while let Some(chunk) = stream.next(1 << 20).expect("readable") {
             receiver.feed(chunk).expect("a good stream");
         }
@@ -204,16 +207,16 @@ fn it_goes_on_in_a_new_generation_if_that_has_what_it_read() {
     let second = engine("second");
     append(&second, vec![frames[0].clone()]);
     second.apply(&frames[0]).expect("applies");
-    second.checkpoint().expect("works");
+    second.checkpoint().unwrap();
     for frame in &frames[1..] {
         append(&second, vec![frame.clone()]);
         second.apply(frame).expect("applies");
     }
     let mut early = second.seed_source(u64::MAX).expect("a source");
-    let mut receiver = other.seed_receiver().expect("one");
+    let mut receiver = other.seed_receiver().unwrap();
     let manifest = early.next(1 << 20).expect("readable").expect("a manifest");
     receiver.feed(manifest).expect("a good stream");
-    second.checkpoint().expect("works");
+    second.checkpoint().unwrap();
     while let Some(chunk) = early.next(1 << 20).expect("readable") {
         receiver.feed(chunk).expect("a good stream");
     }
@@ -227,7 +230,7 @@ fn it_goes_on_in_a_new_generation_if_that_has_what_it_read() {
         append(&third, vec![frame.clone()]);
         third.apply(frame).expect("applies");
     }
-    third.checkpoint().expect("works");
+    third.checkpoint().unwrap();
     seed(&third, &target);
     for frame in &frames[3..] {
         append(&target, vec![frame.clone()]);
@@ -235,13 +238,13 @@ fn it_goes_on_in_a_new_generation_if_that_has_what_it_read() {
     }
     let (next, mut tail) = waiting.join().expect("no panic");
     assert_eq!(next.expect("readable").as_ref(), Some(&frames[3]));
-    assert_eq!(shown(&mut tail), frames[4..]);
-    let error = lost.next_within(Duration::ZERO).expect_err("the new journal begins behind it");
+    assert_eq!(available(&mut tail), frames[4..]);
+    let error = lost.next_within(Duration::ZERO).expect_err("the new journal starts later");
     assert!(matches!(error, TailError::Purged { next: LogIndex(0), oldest: LogIndex(3) }), "{error}");
 }
 
 #[test]
-fn no_power_cut_takes_what_was_shown() {
+fn returned_frames_survive_a_power_cut() {
     for seed in 0..8 {
         let disk = SimDisk::new(seed);
         let open = |disk: &SimDisk| {
@@ -253,11 +256,11 @@ fn no_power_cut_takes_what_was_shown() {
         let mut tail = database.engine().tail(LogIndex(0));
         for round in 0..60_u64 {
             deferred.write(|txn| txn.put("t", &round.to_be_bytes(), &[7; 300])).expect("committed");
-            let seen = shown(&mut tail);
+            let seen = available(&mut tail);
             if round % 15 == seed % 15 {
                 let after = open(&disk.crash(CrashChoice::Seeded(seed * 100 + round)));
                 let last = after.engine().log_state().last.map(|last| last.index.next());
-                assert!(last >= Some(tail.position()), "shown up to {}, left up to {last:?}", tail.position());
+                assert!(last >= Some(tail.position()), "returned up to {}, recovered up to {last:?}", tail.position());
                 if let Some(frame) = seen.last() {
                     assert_eq!(after.engine().chain_at(frame.log_id().index), Some(frame.chain()));
                 }

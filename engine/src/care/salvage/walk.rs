@@ -6,7 +6,7 @@
 
 use calamus_disk::ids::PageNumber;
 
-use crate::care::verify::{PageBits, page_damage};
+use crate::care::verify::{PageNumberSet, page_damage};
 use crate::tree::btree::multi::check_bare;
 use crate::tree::btree::multi::payload::Values;
 use crate::tree::btree::node::{Damage, LeafCell, Node, Payload};
@@ -40,13 +40,13 @@ pub(super) struct SalvageWalk<'s, S: ?Sized> {
     pub source: &'s S,
     pub page_count: u32,
     /// The pages that belong to a walked tree.
-    reached: PageBits,
+    reached: PageNumberSet,
     pub holes: Vec<Hole>,
 }
 
 impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
     pub fn new(source: &'s S, page_count: u32) -> Self {
-        Self { source, page_count, reached: PageBits::new(page_count), holes: Vec::new() }
+        Self { source, page_count, reached: PageNumberSet::new(page_count), holes: Vec::new() }
     }
 
     pub fn has_reached(&self, number: PageNumber) -> bool {

@@ -1,9 +1,9 @@
 use super::decide::{Decision, DirectoryDamage, LogLength, Observed, decide};
 
-/// Every combination of five positions out of 0..5 and the two chain findings: 5^5 * 9 cases, each against the promises
-/// that recovery makes, not against the table's own words.
+/// Tries all 5^5 * 9 combinations of five positions and two chain results. Checks each against the guarantees of
+/// recovery rather than against a copy of the table.
 #[test]
-fn every_observation_keeps_the_promises() {
+fn every_decision_meets_the_guarantees() {
     let mut cases = 0_u32;
     let positions = || (0..5).map(LogLength);
     let findings = [None, Some(false), Some(true)];
@@ -50,7 +50,7 @@ fn check(observed: &Observed) {
             check_commit(observed, commit);
         }
         Decision::Damaged(damage) => {
-            // The reason is one that is there.
+            // The reported reason must be true.
             assert!(match damage {
                 DirectoryDamage::TargetBeforeCheckpoint => observed.target < observed.checkpoint,
                 DirectoryDamage::JournalStartsLate => observed.journal_start > observed.checkpoint,
@@ -61,7 +61,7 @@ fn check(observed: &Observed) {
     }
 }
 
-/// Never before the target, never beyond the journal, and beyond the target only what is known committed.
+/// Recovery reaches the target and stays within the journal. After the target it applies exactly the committed frames.
 fn check_commit(observed: &Observed, commit: LogLength) {
     assert!(commit >= observed.target && commit <= observed.journal_end, "{observed:?}");
     assert!(commit == observed.target || commit <= observed.committed, "{observed:?}");

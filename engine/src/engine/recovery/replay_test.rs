@@ -13,17 +13,17 @@ use crate::journal::frame::{Frame, FrameKind, Payload};
 use crate::store::Applied;
 use crate::txn::Batch;
 
-/// Where the timeline stands in a record, see `txn/record.rs`.
+/// The position of the timeline in a record: see [`crate::store::record`].
 const TIMELINE: std::ops::Range<usize> = 32..40;
 
 fn put(batch: &mut Batch, key: &[u8]) {
-    batch.create_tree("t").expect("works");
+    batch.create_tree("t").unwrap();
     batch.put("t", key, &[key[0]; 20_000]).expect("fits");
 }
 
-/// Commits a record that would change the state, but is of another timeline.
+/// Commits an otherwise valid record of another timeline.
 fn stray(engine: &Engine) {
-    let mut batch = engine.begin_batch().expect("memory");
+    let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
     put(&mut batch, b"stray");
     batch.commit_txn();
@@ -35,17 +35,17 @@ fn stray(engine: &Engine) {
     let index = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
     let frame = Frame::encode(FrameKind::Record, LogId::new(1, index), None, engine.last_chain(), payload);
     append(engine, vec![frame.clone()]);
-    assert_eq!(engine.apply(&frame).expect("a defined case"), Applied::Void);
+    assert_eq!(engine.apply(&frame).unwrap(), Applied::Void);
 }
 
 #[test]
-fn a_record_of_another_timeline_is_void_live_and_recovered_and_seeded_and_checked() {
+fn a_record_of_another_timeline_is_void_in_apply_recovery_seeding_and_check() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let place = Path::new("/db");
     let engine = create(&disk, place, 1);
     commit(&engine, |batch| put(batch, b"before"));
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     stray(&engine);
     commit(&engine, |batch| put(batch, b"after"));
     let live = engine.applied();
@@ -55,7 +55,7 @@ fn a_record_of_another_timeline_is_void_live_and_recovered_and_seeded_and_checke
     assert_eq!(checked.applied(), &live);
     assert_eq!(checked.compute_digest().expect("readable"), live.digest);
 
-    // A checkpoint breaks off within its pages: its target must be replayed blindly.
+    // Interrupt a checkpoint while it writes pages, so that recovery must replay blindly.
     sim.set_space_limit(Some(0));
     engine.checkpoint().expect_err("no space");
     let (recovered, report) = Engine::open(copy(), place, options()).expect("opens");
@@ -67,7 +67,7 @@ fn a_record_of_another_timeline_is_void_live_and_recovered_and_seeded_and_checke
     sim.set_space_limit(None);
     let mut source = recovered.seed_source(u64::MAX).expect("a source");
     let seeded = create(&disk, Path::new("/seeded"), 2);
-    let mut receiver = seeded.seed_receiver().expect("nobody is there");
+    let mut receiver = seeded.seed_receiver().expect("no other seeding is running");
     while let Some(chunk) = source.next(1 << 20).expect("readable") {
         receiver.feed(chunk).expect("a good stream");
     }

@@ -1,4 +1,4 @@
-//! The scrub beside checkpoints and writers: no alarm.
+//! Concurrent checkpoints and writers must cause no false alarms.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,14 +9,14 @@ use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, RealDisk, SimDisk};
 use parking_lot::Mutex;
 
-use super::scrub_test::{place, put};
+use super::scrub_test::{directory, put};
 use crate::engine::rig_test::{check, commit, contents, create, options};
 use crate::engine::{Engine, EngineOptions, checkpoint::Speed};
 use crate::journal::JournalOptions;
 
 type Hook = Arc<Mutex<Option<Box<dyn FnMut() + Send>>>>;
 
-/// A disk that does something before and after each reading past the cache.
+/// A disk that calls a hook before and after each uncached read.
 struct Hooked {
     inner: SimDisk,
     hook: Hook,
@@ -27,8 +27,8 @@ struct HookedFile {
     hook: Hook,
 }
 
-fn strike(hook: &Hook) {
-    // Out of its place while it runs: what it does may read, too.
+fn call_hook(hook: &Hook) {
+    // Remove the hook while it runs, because it may read too.
     let taken = hook.lock().take();
     if let Some(mut taken) = taken {
         taken();
@@ -37,9 +37,9 @@ fn strike(hook: &Hook) {
 }
 
 impl HookedFile {
-    fn strike(&self) {
+    fn call_hook(&self) {
         if self.inner.path().ends_with("data") {
-            strike(&self.hook);
+            call_hook(&self.hook);
         }
     }
 }
@@ -49,9 +49,9 @@ impl FileInFront for HookedFile {
         &*self.inner
     }
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        self.strike();
+        self.call_hook();
         let got = self.inner.read_past_cache(buffer, offset);
-        self.strike();
+        self.call_hook();
         got
     }
 }
@@ -65,31 +65,29 @@ impl DiskInFront for Hooked {
     }
 }
 
-/// Checkpoints, changes and cuts of the file come right before and right behind each reading of the disk: no alarm.
+/// Runs checkpoints, writes and file truncations immediately before and after each of the scrub's reads.
 #[test]
-fn a_checkpoint_before_or_behind_any_read_is_no_damage() {
+fn a_checkpoint_around_any_read_causes_no_false_alarm() {
     let hook = Hook::default();
     let disk: Arc<dyn Disk> = Arc::new(Hooked { inner: SimDisk::new(1), hook: hook.clone() });
-    let engine = create(&disk, place(), 1);
+    let engine = create(&disk, directory(), 1);
     put(&engine, 0, 2_000);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     let (worker, mut round) = (engine.clone(), 0_u8);
     let work = move || {
-        // At the end of a pass no checkpoint runs.
+        // The digest check at the end of a pass blocks checkpoints.
         if worker.core.maintenance.is_locked() {
             return;
         }
         round = round.wrapping_add(1);
-        // As the background's, which does not wait for the scrub.
-        worker.core.checkpoint_at(Speed::Full).expect("works");
+        // Like a background checkpoint, this one does not wait for the scrub.
+        worker.core.checkpoint_at(Speed::Full).unwrap();
         if round % 3 == 0 {
             let (from, to) = (u16::from(round) * 7, u16::from(round) * 7 + 300);
             commit(&worker, |batch| {
                 let bound = |key: u16| std::ops::Bound::Included(key.to_be_bytes());
                 let (from, to) = (bound(from), bound(to));
-                batch
-                    .delete_range("t", from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]))
-                    .expect("works");
+                batch.delete_range("t", from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..])).unwrap();
             });
         } else {
             put(&worker, round, 1_000 + 17 * u16::from(round));
@@ -98,50 +96,50 @@ fn a_checkpoint_before_or_behind_any_read_is_no_damage() {
     for pass in 0..12 {
         put(&engine, pass, 1_500);
         *hook.lock() = Some(Box::new(work.clone()));
-        let report = engine.scrub_now().expect("works");
+        let report = engine.scrub_now().unwrap();
         *hook.lock() = None;
         assert_eq!(engine.damaged(), [], "pass {pass}: {report:?}");
     }
-    engine.checkpoint().expect("works");
-    assert!(engine.scrub_now().expect("works").proven);
+    engine.checkpoint().unwrap();
+    assert!(engine.scrub_now().unwrap().proven);
     check(&engine);
 }
 
-/// A checkpoint that is asked for goes all the way, although the scrub is at a piece with an old reader.
+/// The scrub is in the middle of a piece, and holds an old reader.
 #[test]
-fn who_asks_for_a_checkpoint_is_not_stopped_by_the_scrub() {
+fn the_scrub_does_not_lower_the_target_of_an_explicit_checkpoint() {
     let hook = Hook::default();
     let disk: Arc<dyn Disk> = Arc::new(Hooked { inner: SimDisk::new(1), hook: hook.clone() });
-    let engine = create(&disk, place(), 1);
+    let engine = create(&disk, directory(), 1);
     put(&engine, 0, 100);
-    engine.checkpoint().expect("works");
+    engine.checkpoint().unwrap();
     let (reading, is_reading) = mpsc::channel();
-    let (go_on, may_go_on) = mpsc::channel::<()>();
+    let (resume, may_resume) = mpsc::channel::<()>();
     *hook.lock() = Some(Box::new(move || {
         if reading.send(()).is_ok() {
-            // Once: later readings find nobody who would say so.
-            let _ = may_go_on.recv();
+            // Only the first read blocks; the receiver is gone for later ones.
+            let _ = may_resume.recv();
         }
     }));
     std::thread::scope(|scope| {
-        scope.spawn(|| engine.scrub_now().expect("works"));
+        scope.spawn(|| engine.scrub_now().unwrap());
         is_reading.recv().expect("it reads");
         drop(is_reading);
         put(&engine, 1, 100);
         let (done, is_done) = mpsc::channel();
         let asked = engine.clone();
-        scope.spawn(move || done.send(asked.checkpoint().expect("works")));
-        // It waits for the piece, or it has returned already.
+        scope.spawn(move || done.send(asked.checkpoint().unwrap()));
+        // The checkpoint should wait for the piece. Give a faulty one time to return early.
         let early = is_done.recv_timeout(Duration::from_millis(50));
-        drop(go_on);
+        drop(resume);
         let report = early.or_else(|_| is_done.recv()).expect("it returns");
         assert_eq!(report.at, engine.applied().log_id);
     });
 }
 
-/// Writers, checkpoints and passes on threads of their own, on files that have maps.
+/// Runs writers, checkpoints and passes on separate threads, with mapped files.
 #[test]
-fn scrubbing_beside_writers_and_checkpoints_finds_nothing() {
+fn concurrent_writers_and_checkpoints_cause_no_false_alarm() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let paced = EngineOptions {
@@ -153,7 +151,7 @@ fn scrubbing_beside_writers_and_checkpoints_finds_nothing() {
         ..options()
     };
     let identity = crate::engine::rig_test::identity(1);
-    let engine = Engine::create(disk, home.path(), &identity, calamus_disk::ids::DatabaseId(9), paced).expect("new");
+    let engine = Engine::create(disk, home.path(), &identity, calamus_disk::ids::DatabaseId(9), paced).unwrap();
     put(&engine, 0, 3_000);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -164,14 +162,14 @@ fn scrubbing_beside_writers_and_checkpoints_finds_nothing() {
             stop.store(true, Ordering::Release);
         });
         while !stop.load(Ordering::Acquire) {
-            engine.scrub_now().expect("works");
+            engine.scrub_now().unwrap();
         }
     });
     assert_eq!(engine.damaged(), []);
-    engine.checkpoint().expect("works");
-    assert!(engine.scrub_now().expect("works").proven);
+    engine.checkpoint().unwrap();
+    assert!(engine.scrub_now().unwrap().proven);
     assert_eq!(contents(&engine, "t").len(), 3_000);
-    // The thread's own passes go on.
+    // Background passes resume after the manual ones.
     let passes = engine.scrub_status().passes;
     assert!(engine.scrub_status().expected_pass.is_some());
     crate::engine::scrub::wait_for_pass(&engine, passes);

@@ -8,8 +8,8 @@ fn sample(seconds: u64) -> ScrubSample {
     ScrubSample { time: Duration::from_secs(seconds), busy: false, awaited: false }
 }
 
-/// Lives a pass in pieces of 1 MiB, in time that stands still but for its waits.
-fn live(pace: ScrubPace, total: u64, busy: bool) -> Duration {
+/// Simulates a pass in pieces of 1 MiB. Only its pauses take time.
+fn simulate(pace: ScrubPace, total: u64, busy: bool) -> Duration {
     let (mut done, mut time) = (0, Duration::ZERO);
     while done < total {
         done += MIB.min(total - done);
@@ -21,30 +21,30 @@ fn live(pace: ScrubPace, total: u64, busy: bool) -> Duration {
 }
 
 #[test]
-fn a_pass_takes_as_long_as_it_is_meant_to_and_never_goes_faster_than_it_may() {
+fn a_pass_takes_the_target_time_within_the_maximum_rate() {
     let day = Duration::from_secs(86_400);
-    assert_eq!(live(ScrubPace::new(1000 * MIB, day, 16 * MIB), 1000 * MIB, false), day);
-    // 16 MiB a second are too few for a day.
+    assert_eq!(simulate(ScrubPace::new(1000 * MIB, day, 16 * MIB), 1000 * MIB, false), day);
+    // At 16 MiB per second, this takes more than a day.
     let large = 4_000_000 * MIB;
     assert_eq!(ScrubPace::new(large, day, 16 * MIB).length(), Duration::from_secs(250_000));
-    // Nothing to read, and as much as nothing.
-    assert_eq!(live(ScrubPace::new(0, day, 16 * MIB), 0, false), Duration::ZERO);
-    assert_eq!(live(ScrubPace::new(8192, day, 16 * MIB), 8192, false), day);
+    // An empty directory, and a tiny one.
+    assert_eq!(simulate(ScrubPace::new(0, day, 16 * MIB), 0, false), Duration::ZERO);
+    assert_eq!(simulate(ScrubPace::new(8192, day, 16 * MIB), 8192, false), day);
 }
 
 #[test]
-fn it_gives_way_and_falls_behind_by_a_tenth_at_most() {
+fn a_busy_disk_delays_a_pass_by_at_most_a_tenth() {
     let pace = ScrubPace::new(1000 * MIB, Duration::from_secs(1000), 16 * MIB);
     let busy = |seconds| ScrubSample { busy: true, ..sample(seconds) };
-    assert!(pace.wait(100 * MIB, &busy(199)).is_some(), "99 s behind");
-    assert!(pace.wait(100 * MIB, &busy(201)).is_none(), "101 s behind");
+    assert!(pace.wait(100 * MIB, &busy(199)).is_some(), "99 s of lag");
+    assert!(pace.wait(100 * MIB, &busy(201)).is_none(), "101 s of lag");
     assert!(pace.wait(100 * MIB, &sample(199)).is_none());
-    let took = live(pace, 1000 * MIB, true);
+    let took = simulate(pace, 1000 * MIB, true);
     assert!(took >= Duration::from_secs(1000) && took <= Duration::from_secs(1101), "{took:?}");
 }
 
 #[test]
-fn it_waits_for_nothing_where_somebody_waits_for_it() {
+fn an_awaited_pass_never_pauses() {
     let pace = ScrubPace::new(1000 * MIB, Duration::from_secs(1000), MIB);
     assert_eq!(pace.wait(500 * MIB, &ScrubSample { busy: true, awaited: true, ..sample(0) }), None);
     assert_eq!(pace.wait(500 * MIB, &sample(400)), Some(Duration::from_secs(100)));

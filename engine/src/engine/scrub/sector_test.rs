@@ -1,4 +1,4 @@
-//! Bad sectors: blocks that cannot be read, nor written in part, until they are written whole. And erased pages.
+//! Bad sectors and erased pages. Reads and partial writes of a bad block fail until the whole block is rewritten.
 
 use std::collections::BTreeSet;
 use std::io::IoSlice;
@@ -11,7 +11,7 @@ use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, DiskInFront, FileInFront, OpenMo
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::scrub_test::{KEYS, byte_of, data, filled, leaf_of, parts, place, place_of, put};
+use super::scrub_test::{KEYS, byte_of, data, directory, filled, leaf_of, location_of, parts, put};
 use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{catch_up, check, options};
@@ -23,38 +23,38 @@ use crate::tree::page::PAGE_BYTES;
 type BadBlocks = Arc<Mutex<BTreeSet<(PathBuf, u64)>>>;
 
 #[derive(Clone)]
-struct BadDisk(SimDisk, BadBlocks);
-struct BadFile(Arc<dyn DiskFile>, BadBlocks);
+struct BadSectorDisk(SimDisk, BadBlocks);
+struct BadSectorFile(Arc<dyn DiskFile>, BadBlocks);
 
-impl BadDisk {
-    /// With a database that is closed; and one of its leaves.
+impl BadSectorDisk {
+    /// A disk with a closed database, and the number of one of its leaves.
     fn filled() -> (Self, PageNumber) {
         let (sim, engine) = filled();
         (Self(sim, BadBlocks::default()), PageNumber(leaf_of(&engine)))
     }
 
-    fn spoil(&self, path: &Path, offset: u64) {
+    fn break_block(&self, path: &Path, offset: u64) {
         self.1.lock().insert((path.to_path_buf(), offset - offset % BLOCK_BYTES));
     }
 
     fn engine(&self) -> Engine {
         let mut options = options();
         options.journal.cache_bytes = 0;
-        Engine::open(Arc::new(self.clone()), place(), options).expect("opens").0
+        Engine::open(Arc::new(self.clone()), directory(), options).expect("opens").0
     }
 }
 
-impl DiskInFront for BadDisk {
+impl DiskInFront for BadSectorDisk {
     fn behind(&self) -> &dyn Disk {
         &self.0
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        Ok(Arc::new(BadFile(self.0.open(path, mode)?, self.1.clone())))
+        Ok(Arc::new(BadSectorFile(self.0.open(path, mode)?, self.1.clone())))
     }
 }
 
-impl BadFile {
+impl BadSectorFile {
     fn touch(&self, operation: &'static str, from: u64, to: u64) -> Result<(), StorageError> {
         match self.1.lock().iter().find(|(path, at)| path == self.0.path() && from < at + BLOCK_BYTES && *at < to) {
             Some((path, _)) => Err(StorageError::io(path, from, operation, &Errno::IO.into())),
@@ -63,7 +63,7 @@ impl BadFile {
     }
 }
 
-impl FileInFront for BadFile {
+impl FileInFront for BadSectorFile {
     fn behind(&self) -> &dyn DiskFile {
         &*self.0
     }
@@ -85,7 +85,7 @@ impl FileInFront for BadFile {
     }
 }
 
-fn is_refused(source: &impl PageSource, number: PageNumber) -> bool {
+fn is_rejected(source: &impl PageSource, number: PageNumber) -> bool {
     matches!(source.page(number), Err(ReadError::Storage(StorageError::DamagedPage { page, .. })) if page == number)
 }
 
@@ -96,59 +96,59 @@ fn seeds(engine: &Engine) -> bool {
 
 #[test]
 fn any_page_that_is_unreadable_or_erased_is_registered_and_repaired() {
-    let (disk, _) = BadDisk::filled();
-    let file = disk.0.open(&data(), OpenMode::Write).expect("there");
-    let pages = (file.len().expect("there") / PAGE_BYTES as u64) as u32;
+    let (disk, _) = BadSectorDisk::filled();
+    let file = disk.0.open(&data(), OpenMode::Write).unwrap();
+    let pages = (file.len().unwrap() / PAGE_BYTES as u64) as u32;
     for (number, erased) in (0..pages).flat_map(|number| [(PageNumber(number), false), (PageNumber(number), true)]) {
         let (engine, mut right) = (disk.engine(), [0; PAGE_BYTES]);
-        file.read_exact_at(&mut right, byte_of(number.0)).expect("there");
+        file.read_exact_at(&mut right, byte_of(number.0)).unwrap();
         if erased && right != [0; PAGE_BYTES] {
-            file.write_zeros(byte_of(number.0), PAGE_BYTES as u64).expect("works");
+            file.write_zeros(byte_of(number.0), PAGE_BYTES as u64).unwrap();
         } else {
-            disk.spoil(&data(), byte_of(number.0) + 5000);
+            disk.break_block(&data(), byte_of(number.0) + 5000);
         }
-        assert!(is_refused(&engine.read(), number), "page {number}, erased: {erased}");
+        assert!(is_rejected(&engine.read(), number), "page {number}, erased: {erased}");
         assert_eq!(parts(&engine), [DamagedPart::Page(number)]);
-        engine.scrub_now().expect("works");
-        engine.repair_page(number, &right).expect("it is the page");
+        engine.scrub_now().unwrap();
+        engine.repair_page(number, &right).expect("the copy is correct");
         check(&engine);
     }
 }
 
 #[test]
 fn a_temporary_read_error_needs_no_repair() {
-    let (disk, leaf) = BadDisk::filled();
+    let (disk, leaf) = BadSectorDisk::filled();
     let engine = disk.engine();
-    disk.spoil(&data(), byte_of(leaf.0));
-    let (file, offset) = place_of(&engine, LogIndex(0));
-    disk.spoil(&file, offset);
-    assert!(is_refused(&engine.read(), leaf));
+    disk.break_block(&data(), byte_of(leaf.0));
+    let (file, offset) = location_of(&engine, LogIndex(0));
+    disk.break_block(&file, offset);
+    assert!(is_rejected(&engine.read(), leaf));
     engine.read_frames(LogIndex(0), LogIndex(1), 1).expect_err("unreadable");
     assert_eq!(parts(&engine).len(), 2);
     disk.1.lock().clear();
     // On a busy machine the failed read may have counted as a slow one.
     let began = std::time::Instant::now();
-    while is_refused(&engine.read(), leaf) {
-        assert!(began.elapsed().as_secs() < 60, "the disk is not tried again");
+    while is_rejected(&engine.read(), leaf) {
+        assert!(began.elapsed().as_secs() < 60, "the read is never retried");
     }
-    engine.scrub_now().expect("works");
+    engine.scrub_now().unwrap();
     assert_eq!(parts(&engine), []);
 }
 
 #[test]
 fn a_seeding_or_backup_registers_a_damaged_page_and_does_not_copy_it() {
     for unreadable in [true, false] {
-        let (disk, leaf) = BadDisk::filled();
+        let (disk, leaf) = BadSectorDisk::filled();
         let engine = disk.engine();
-        let right = engine.copies_of_page(leaf).expect("sound").remove(0);
+        let right = engine.copies_of_page(leaf).expect("undamaged").remove(0);
         if unreadable {
-            disk.spoil(&data(), byte_of(leaf.0));
+            disk.break_block(&data(), byte_of(leaf.0));
         } else {
             disk.0.flip_bit(&data(), byte_of(leaf.0) + 99, 1);
         }
         assert!(!seeds(&engine));
         assert_eq!(parts(&engine), [DamagedPart::Page(leaf)]);
-        engine.repair_page(leaf, right.bytes()).expect("it is the page");
+        engine.repair_page(leaf, right.bytes()).expect("the copy is correct");
         assert!(seeds(&engine));
     }
 }
@@ -162,17 +162,17 @@ fn every_reader_registers_an_unreadable_frame_and_its_whole_block_is_repaired() 
         seeds,
     ];
     for (reader, reads) in readers.iter().enumerate() {
-        let (disk, _) = BadDisk::filled();
+        let (disk, _) = BadSectorDisk::filled();
         let engine = disk.engine();
         (3..43).for_each(|round| drop(put(&engine, round, 1)));
         let frames: Vec<Frame> = engine.read_frames(LogIndex(0), LogIndex(43), 1 << 30).expect("kept");
         // The feed looks for its start among the frames before the checkpoint.
-        let (file, offset) = place_of(&engine, LogIndex(if reader == 2 { 1 } else { 20 }));
-        disk.spoil(&file, offset);
+        let (file, offset) = location_of(&engine, LogIndex(if reader == 2 { 1 } else { 20 }));
+        disk.break_block(&file, offset);
         assert!(!reads(&engine), "reader {reader}");
         assert_eq!(parts(&engine).len(), 1, "reader {reader}");
         while let Some(&DamagedPart::Frame(log_id)) = parts(&engine).first() {
-            engine.repair_frame(&frames[log_id.index.0 as usize]).expect("it is the frame");
+            engine.repair_frame(&frames[log_id.index.0 as usize]).expect("the copy is correct");
         }
         assert!(reads(&engine) && parts(&engine).is_empty(), "reader {reader}: {:?}", parts(&engine));
         drop(engine);
@@ -185,12 +185,12 @@ fn every_reader_registers_an_unreadable_frame_and_its_whole_block_is_repaired() 
 /// Zeros in the last group would look like a group that was never finished.
 #[test]
 fn an_unreadable_block_of_the_last_group_waits_for_the_next_group() {
-    let (disk, _) = BadDisk::filled();
+    let (disk, _) = BadSectorDisk::filled();
     let engine = disk.engine();
     let frame = put(&engine, 3, 100).expect("a change");
-    let (file, offset) = place_of(&engine, LogIndex(3));
-    disk.spoil(&file, offset);
-    engine.scrub_now().expect("works");
+    let (file, offset) = location_of(&engine, LogIndex(3));
+    disk.break_block(&file, offset);
+    engine.scrub_now().unwrap();
     engine.repair_frame(&frame).expect_err("too early");
     assert_eq!(disk.1.lock().len(), 1);
     put(&engine, 4, 1);
@@ -198,50 +198,50 @@ fn an_unreadable_block_of_the_last_group_waits_for_the_next_group() {
 }
 
 #[test]
-fn an_unreadable_slot_is_mended_by_a_start_and_by_the_scrub() {
-    let (disk, _) = BadDisk::filled();
+fn a_start_and_the_scrub_both_repair_an_unreadable_slot() {
+    let (disk, _) = BadSectorDisk::filled();
     for (file, offset) in [("node.meta", 0), ("node.meta", 30_000), ("vote", 0), ("vote", 4096)] {
-        disk.spoil(&place().join(file), offset);
+        disk.break_block(&directory().join(file), offset);
         let engine = disk.engine();
-        disk.spoil(&place().join(file), offset);
-        engine.scrub_now().expect("works");
+        disk.break_block(&directory().join(file), offset);
+        engine.scrub_now().unwrap();
         assert_eq!((engine.damage_counts().repaired, disk.1.lock().len()), (2, 0), "{file} at {offset}");
     }
 }
 
 #[test]
 fn offline_replay_loses_only_the_unreadable_page() {
-    let (disk, leaf) = BadDisk::filled();
+    let (disk, leaf) = BadSectorDisk::filled();
     crate::engine::rig_test::commit(&disk.engine(), |batch| {
         for key in (0..KEYS).step_by(10) {
             batch.put("t", &key.to_be_bytes(), &[9; 300]).expect("fits");
         }
     });
-    disk.spoil(&data(), byte_of(leaf.0));
-    let state = OfflineState::open(&(Arc::new(disk) as Arc<dyn Disk>), place(), Some(LogIndex(3))).expect("opens");
+    disk.break_block(&data(), byte_of(leaf.0));
+    let state = OfflineState::open(&(Arc::new(disk) as Arc<dyn Disk>), directory(), Some(LogIndex(3))).expect("opens");
     assert!(state.page(leaf).is_err() && state.trees().is_ok());
 }
 
 #[test]
-fn the_scrub_erases_no_frame_that_it_cannot_read_for_a_while() {
-    let (disk, _) = BadDisk::filled();
+fn the_scrub_does_not_erase_a_temporarily_unreadable_frame() {
+    let (disk, _) = BadSectorDisk::filled();
     let engine = disk.engine();
     (3..43).for_each(|round| drop(put(&engine, round, 10)));
     for index in [3, 20] {
-        let (file, offset) = place_of(&engine, LogIndex(index));
-        disk.spoil(&file, offset - 1);
+        let (file, offset) = location_of(&engine, LogIndex(index));
+        disk.break_block(&file, offset - 1);
     }
-    engine.scrub_now().expect("works");
+    engine.scrub_now().unwrap();
     disk.1.lock().clear();
-    engine.scrub_now().expect("works");
+    engine.scrub_now().unwrap();
     assert_eq!(engine.read_frames(LogIndex(0), LogIndex(43), 1 << 30).expect("all are there").len(), 43);
     assert_eq!(parts(&engine), []);
 }
 
 #[test]
-fn a_seeding_or_backup_does_not_take_an_erased_page_for_a_free_one() {
-    let (disk, leaf) = BadDisk::filled();
-    let file = disk.0.open(&data(), OpenMode::Write).expect("there");
-    file.write_zeros(byte_of(leaf.0), PAGE_BYTES as u64).expect("works");
+fn a_seeding_or_backup_does_not_mistake_an_erased_page_for_a_free_one() {
+    let (disk, leaf) = BadSectorDisk::filled();
+    let file = disk.0.open(&data(), OpenMode::Write).unwrap();
+    file.write_zeros(byte_of(leaf.0), PAGE_BYTES as u64).unwrap();
     assert!(!seeds(&disk.engine()));
 }
