@@ -67,7 +67,7 @@ fn value_of(operation: &OperationView, bytes: &[u8]) -> Result<Option<Vec<u8>>, 
         ValueAt::Run(offset, length) => {
             let (rest, length) = (bytes.get(*offset as usize..).ok_or("a run beyond the record")?, *length as usize);
             let pages = rest.chunks_exact(PAGE_BYTES).take(length.div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
-            let mut value: Vec<u8> = pages.flat_map(|page| &page[PAGE_HEADER_BYTES..]).copied().collect();
+            let mut value = pages.map(|page| &page[PAGE_HEADER_BYTES..]).collect::<Vec<_>>().concat();
             if value.len() < length {
                 return Err("a run longer than the record");
             }
