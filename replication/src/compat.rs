@@ -1,17 +1,11 @@
 //! Module paths and names of earlier releases.
 
 #[doc(hidden)]
-#[deprecated(note = "use `cluster::failover`")]
-pub use crate::cluster::failover;
-#[doc(hidden)]
 #[deprecated(note = "use `cluster::membership`")]
 pub use crate::cluster::membership;
 #[doc(hidden)]
 #[deprecated(note = "use `cluster::seeding`")]
 pub use crate::cluster::seeding;
-#[doc(hidden)]
-#[deprecated(note = "use `consensus`")]
-pub use crate::consensus as seam;
 #[doc(hidden)]
 #[deprecated(note = "use `leader::execute`")]
 pub use crate::leader::execute;
@@ -26,17 +20,37 @@ pub use crate::leader::sessions;
 pub use crate::node::forward;
 #[doc(hidden)]
 #[deprecated(note = "use `node::reads`")]
-pub use crate::node::reads;
+pub mod reads {
+    pub use crate::node::reads::Reads;
+    pub mod at_least {}
+}
 #[doc(hidden)]
-#[deprecated(note = "use `node::replica`")]
-pub use crate::node::replica;
+#[deprecated(note = "use `consensus`")]
+pub use crate::consensus as seam;
 #[doc(hidden)]
-#[deprecated(note = "use `raft::space`")]
-pub use crate::raft::space;
+#[deprecated(note = "use `Node`")]
+pub mod failover {
+    pub use crate::raft::core::LeaderContact as Lost;
+}
+#[doc(hidden)]
+#[deprecated(note = "use `consensus`")]
+pub mod space {
+    pub use crate::consensus::QuorumSpace;
+}
+#[doc(hidden)]
+#[deprecated(note = "use `error`")]
+pub mod node_error {
+    pub use crate::error::NodeError;
+}
 #[doc(hidden)]
 #[deprecated(note = "use `raft`")]
 pub mod network {
-    pub use crate::node::{frames, service};
-    pub use crate::raft::{addresses as names, client, peers, reach};
-    pub use crate::types::convert;
+    pub use crate::node::{service, service as frames};
+    pub use crate::raft::{client, peers};
+    pub use crate::{options as reach, types as convert};
+    pub mod names {
+        pub use crate::raft::addresses::resolve_all as places_behind;
+    }
 }
+#[doc(hidden)]
+pub mod replica;

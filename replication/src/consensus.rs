@@ -1,54 +1,53 @@
-//! What the merger, the reads and the forwarding need from the consensus, and nothing else of it.
+//! The interface through which the merger, reads and forwarding use Raft.
 //!
-//! The contract of [`Consensus`], on which no acknowledged write being lost rests:
-//! - `propose` appends records in the order of the calls, or refuses single ones of them. Nothing is promised of the
-//!   second of two proposals when the first is refused: it may be accepted. Whoever proposes a chain keeps that rule.
-//! - `Refused` is said only of what was never appended anywhere and never will be. Everything else that is not
-//!   `Applied` is `Unknown`, a dropped sender too.
-//! - `Applied` is sent after the engine of this node has applied the entry.
-//! - `Leading` is shown only after a read index of that term succeeded and this node's first entry of it is applied,
-//!   so that the applied state is the newest that any earlier leader committed.
+//! The durability of acknowledged writes depends on this contract of [`Consensus`]:
+//! - `propose` appends records in call order, but may refuse one and accept the next. A caller whose records build on
+//!   each other must handle that.
+//! - `Refused` means that the record was never appended anywhere and never will be. Any other failure, including a
+//!   dropped sender, is `Unknown`.
+//! - `Applied` is sent after the local engine has applied the entry.
+//! - `Leading` is published only after a read index in that term has succeeded and the leader's first entry is applied.
+//!   The applied state then includes every commit of earlier leaders.
 
 use std::time::Duration;
 
+use calamus_engine::SpaceLevel;
 use calamus_engine::ids::{LogId, RaftId, Term};
 use calamus_engine::journal::frame::Payload;
 use futures::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 
-use crate::raft::space::QuorumSpace;
-
-/// Who leads, as a node knows it.
+/// The identity of a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderInfo {
     /// Its identity in the consensus.
     pub raft_id: RaftId,
-    /// What the operator calls it.
+    /// Its node name.
     pub name: String,
-    /// Where it can be reached, `host:port`.
+    /// Its address, `host:port`.
     pub address: String,
     /// The term that it leads.
     pub term: Term,
 }
 
-/// A node's part in the consensus.
+/// A node's leadership state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// It does not lead, or not yet: see [`Leadership::Leading`].
+    /// The node is not the leader, or is not yet confirmed.
     Following {
         /// The newest term it has seen.
         term: Term,
         /// The leader of that term, if it is known.
         leader: Option<LeaderInfo>,
     },
-    /// It leads: a read index of this term succeeded, and its first own entry is applied.
+    /// The node leads: a read index in this term has succeeded, and its first entry is applied.
     Leading {
         /// The term that it leads.
         term: Term,
     },
     /// The consensus has stopped on this node and does not start again in this process.
     Stopped {
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
@@ -73,79 +72,92 @@ impl Leadership {
     }
 }
 
-/// What became of a proposal.
+/// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposed {
     /// Committed, and applied on this node.
     Applied {
         /// The entry's log id.
         log_id: LogId,
-        /// It did not build on the applied transaction, and so changed nothing, on every node alike.
+        /// The record did not build on the applied transaction, so it changed nothing on any node.
         void: bool,
     },
     /// Never appended, and never will be.
     Refused {
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// It may be committed, or may still be.
     Unknown {
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
-/// Why there is no read point.
+/// Why a read index could not be obtained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
-    /// This node does not lead the term that was named.
+    /// This node does not lead the requested term.
     #[error("this node does not lead the term")]
     NotLeading {
         /// The leader, if it is another node and known.
         leader: Option<LeaderInfo>,
     },
-    /// Nobody is known to lead.
+    /// No leader is known.
     #[error("no leader is known")]
     NoLeader,
-    /// The leader could not be asked.
+    /// The request to the leader failed.
     #[error("the leader {} ({}) did not answer: {why}", leader.name, leader.address)]
     Unreachable {
-        /// Who was asked.
+        /// The leader.
         leader: LeaderInfo,
         /// What happened.
         why: String,
     },
-    /// No quorum confirmed the leader, or the log was not applied, in the time given.
+    /// The quorum round, or applying its read index, timed out.
     #[error("no quorum confirmed it within {} ms", waited.as_millis())]
     Timeout {
-        /// How long was waited.
+        /// The time spent waiting.
         waited: Duration,
     },
     /// The consensus has stopped on this node.
     #[error("the consensus has stopped on this node: {why}")]
     Stopped {
-        /// Why.
+        /// The reason.
         why: String,
     },
 }
 
-/// The consensus as the merger, the reads and the forwarding see it.
+/// The consensus operations. The module documentation states their contract.
 pub trait Consensus: Send + Sync + 'static {
-    /// Queues a record in call order, for exactly this term. Only queues, never waits, and may be called from a
-    /// thread outside the runtime: the merger bounds what is in flight, in bytes and in number. A dropped sender
-    /// means [`Proposed::Unknown`].
+    /// Queues a record for exactly this term, in call order. It never blocks and may be called from outside the
+    /// runtime. The caller must bound the number and size of records in flight. A dropped sender means
+    /// [`Proposed::Unknown`].
     fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed>;
 
-    /// One quorum round begun after the call: the log id that must be applied before a read is served. With a term,
-    /// only by this node as the leader of it. With `None`, by whoever leads: a follower asks the leader.
+    /// Runs a new quorum round and returns the log id that must be applied before a read is served. With a term, this
+    /// node must lead that term. With `None`, a follower asks the leader.
     fn read_index(&self, term: Option<Term>) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>>;
 
-    /// Waits until this node has applied the entry. `None` is there at once.
+    /// Waits until this node has applied the entry. Returns at once for `None`.
     fn wait_applied(&self, log_id: Option<LogId>) -> BoxFuture<'static, Result<(), ReadIndexError>>;
 
-    /// This node's part in the consensus, as it changes.
+    /// Subscribes to this node's leadership state.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Which transactions the disks of a quorum take now: this node's too, as far as it is known without a look.
+    /// The last known space level of the best quorum that includes this node. Does not access the disk.
     fn quorum_space(&self) -> QuorumSpace;
 }
+
+/// The space level of a quorum, and the node that determines it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuorumSpace {
+    /// Determines which transactions are accepted.
+    pub level: SpaceLevel,
+    /// The name of the node that is short of space; empty at the normal level.
+    pub node: String,
+}
+
+/// Work on more pages than this takes at least a millisecond, or a hundred times as long from disk. The merger and the
+/// state machine move such work to a blocking thread.
+pub(crate) const MANY_PAGES: u64 = 512;

@@ -1,19 +1,20 @@
-//! What a client learns when its transaction or read did not succeed: never a guess.
+//! Errors for clients ([`TxnError`]) and for operators ([`NodeError`]).
 //!
-//! Outcomes are three and typed. A [`TxnError`] is one of two of them, the third is an answer:
-//! - *not committed*: nothing was changed, and never will be by this request;
+//! A transaction that does not succeed has one of two outcomes:
+//! - *not committed*: the request changed nothing and never will;
 //! - *unknown*: it may have been committed, or may still be.
 //!
-//! Who is not sure says unknown. A read has changed nothing, so its errors are always *not committed*.
+//! If in doubt, return `Unknown`. Reads change nothing, so their errors are always *not committed*.
 
-use std::fmt;
+use std::time::Duration;
 
+use calamus_engine::error::StorageError;
 use calamus_proto::v1::ErrorDetail;
 use calamus_proto::v1::error_detail::OutcomeClass;
 
 use crate::consensus::{LeaderInfo, ReadIndexError};
 
-/// Stable words for programs: see [`TxnError::reason`].
+/// Stable, machine-readable values of [`TxnError::reason`].
 pub mod reason {
     macro_rules! words {
         ($($(#[$doc:meta])* $name:ident = $word:literal;)*) => {
@@ -22,21 +23,21 @@ pub mod reason {
         };
     }
     words! {
-        /// Nobody is known to lead, or a quorum is missing.
+        /// No leader is known, or there is no quorum.
         NO_LEADER = "no_leader";
-        /// This node does not lead (any more), or not the term that was named.
+        /// This node is not the leader, or not in the requested term.
         NOT_LEADER = "not_leader";
-        /// The leader was asked and its answer was lost.
+        /// The request was sent to the leader, but no response arrived.
         LEADER_LOST = "leader_lost";
         /// The leader could not be reached; nothing was sent to it.
         UNREACHABLE = "unreachable";
-        /// The time given was over.
+        /// The request timed out.
         TIMEOUT = "timeout";
-        /// The node takes no writes because an operator froze it.
+        /// An operator has frozen writes on the node.
         FROZEN = "frozen";
-        /// The node stops, or its consensus has.
+        /// The node is stopping, or its consensus has stopped.
         STOPPING = "stopping";
-        /// Too much waits already.
+        /// A queue or memory limit was reached.
         OVERLOADED = "overloaded";
         /// The leader refused the entry before it was appended.
         REFUSED = "refused";
@@ -52,82 +53,83 @@ pub mod reason {
         TXN_TOO_LARGE = "txn_too_large";
         /// An empty or too long tree name.
         BAD_TREE_NAME = "bad_tree_name";
-        /// A name that begins with `$`, which are the system's.
+        /// A tree name that begins with `$`, which is reserved for the system.
         SYSTEM_TREE = "system_tree";
-        /// A range that cannot hold a key.
+        /// A malformed range.
         BAD_RANGE = "bad_range";
         /// A guard without a condition, or with an unknown comparison.
         BAD_GUARD = "bad_guard";
         /// An operation without a kind, or with an impossible argument.
         BAD_OPERATION = "bad_operation";
-        /// The tree is not there.
+        /// The tree does not exist.
         NO_SUCH_TREE = "no_such_tree";
-        /// The tree holds another number of values under a key than the operation is for.
+        /// The operation does not match the kind of tree (plain or multi-value).
         TREE_KIND = "tree_kind";
         /// The new name of a tree is taken.
         TREE_EXISTS = "tree_exists";
         /// An integer operation on a value that is not an integer.
         NOT_AN_INTEGER = "not_an_integer";
-        /// A number would leave its range.
+        /// An integer would overflow.
         OVERFLOW = "overflow";
-        /// An answer over the limit.
+        /// A response over the limit.
         RESULT_TOO_LARGE = "result_too_large";
         /// The disks of a quorum are short of space.
         DISK_FULL = "disk_full";
-        /// The disk, or damage on it.
+        /// A disk error, or damaged data.
         STORAGE = "storage";
         /// The reader was expired to free memory.
         READER_EXPIRED = "reader_expired";
-        /// The node has not caught up yet with what it knew before it was started.
+        /// The node has restarted and has not yet reapplied all entries that it knew to be committed.
         RECOVERING = "recovering";
-        /// The node has not applied yet what the read asks for.
+        /// The node has not yet applied the transaction that the read requires.
         BEHIND = "behind";
-        /// The txn id that the read asks for is of another timeline.
+        /// The txn id that the read requires belongs to another timeline.
         OTHER_TIMELINE = "other_timeline";
-        /// The call is for another cluster than that of the node which was asked.
+        /// The request is addressed to another cluster.
         OTHER_CLUSTER = "other_cluster";
-        /// The txn id that the read asks for was never given.
+        /// The txn id that the read requires was never assigned.
         NO_SUCH_TXN = "no_such_txn";
-        /// The session is not there (any more).
+        /// The session does not exist.
         NO_SUCH_SESSION = "no_such_session";
-        /// The client has said that it has the answer to this sequence of its session.
+        /// The client has already acknowledged the answer to this sequence number.
         SEQUENCE_ANSWERED = "sequence_answered";
         /// The sequence was used for another transaction.
         SEQUENCE_REUSED = "sequence_reused";
-        /// Sequence and lowest unanswered sequence that cannot be.
+        /// An invalid combination of sequence and lowest unanswered sequence.
         BAD_SEQUENCE = "bad_sequence";
         /// The transaction was resolved as not committed.
         RESOLVED = "resolved";
-        /// The session has stored as many answers as it may that its client does not have.
+        /// The session has reached its limit of unacknowledged answers.
         SESSION_FULL = "session_full";
-        /// There are as many sessions as there may be.
+        /// The session limit was reached.
         TOO_MANY_SESSIONS = "too_many_sessions";
-        /// Another node said something that this version does not know.
+        /// Another node reported a reason that this version does not know.
         OTHER = "other";
     }
 
-    /// The word as this program knows it; [`OTHER`] if it does not.
+    /// Returns the constant that equals `word`, or [`OTHER`].
     #[must_use]
     pub fn known(word: &str) -> &'static str {
         ALL.iter().find(|known| **known == word).copied().unwrap_or(OTHER)
     }
 }
 
-/// What is certain about a transaction that was not answered.
+/// The outcome of a transaction that returned an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Nothing was changed, and never will be by this request.
+    /// The request changed nothing and never will.
     NotCommitted,
     /// It may have been committed, or may still be.
     Unknown,
 }
 
 /// A transaction or read that did not succeed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct TxnError {
-    /// What is certain.
+    /// Whether the transaction may have been committed.
     pub outcome: Outcome,
-    /// A stable word for programs, of [`reason`].
+    /// A machine-readable value from [`reason`].
     pub reason: &'static str,
     /// What happened, why, and what to do.
     pub message: String,
@@ -137,49 +139,37 @@ pub struct TxnError {
     pub retryable: bool,
 }
 
-impl std::error::Error for TxnError {}
-
-impl fmt::Display for TxnError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
 impl TxnError {
-    /// The request itself is at fault: nothing happened, and sending it again is of no use.
+    /// An invalid request. Nothing was changed, and a retry would fail again.
     pub fn invalid(reason: &'static str, message: impl Into<String>) -> Self {
         Self { outcome: Outcome::NotCommitted, reason, message: message.into(), leader: None, retryable: false }
     }
 
-    /// Nothing happened for a reason that passes: the same request may be sent again.
+    /// A transient failure. Nothing was changed, and the request may be retried.
     pub fn not_committed(reason: &'static str, message: impl Into<String>) -> Self {
         Self { retryable: true, ..Self::invalid(reason, message) }
     }
 
-    /// It may have been committed. Not retryable: a second copy could be a second execution.
+    /// The transaction may have been committed. Not retryable, because a retry could execute it twice.
     pub fn unknown(reason: &'static str, message: impl Into<String>) -> Self {
         Self { outcome: Outcome::Unknown, ..Self::invalid(reason, message) }
     }
 
-    /// Names the leader.
+    /// Adds the leader's address.
     #[must_use]
     pub fn with_leader(mut self, leader: Option<&LeaderInfo>) -> Self {
         self.leader = leader.map(|leader| leader.address.clone());
         self
     }
 
-    /// This node does not lead, and nothing was sent to the one that does.
+    /// This node is not the leader, and did not forward the request.
     #[must_use]
     pub fn not_leader(leader: Option<&LeaderInfo>) -> Self {
         match leader {
-            Some(known) => Self::not_committed(
-                reason::NOT_LEADER,
-                format!(
-                    "this node does not lead; {} at {} leads term {}: send it there",
-                    known.name, known.address, known.term
-                ),
-            )
-            .with_leader(leader),
+            Some(LeaderInfo { name, address, term, .. }) => {
+                let text = format!("this node does not lead; {name} at {address} leads term {term}: send it there");
+                Self::not_committed(reason::NOT_LEADER, text).with_leader(leader)
+            }
             None => Self::not_committed(
                 reason::NO_LEADER,
                 "no leader is known to this node: an election may be running, or a quorum is missing; send it again shortly",
@@ -187,7 +177,7 @@ impl TxnError {
         }
     }
 
-    /// The error of a read, or of an answer that changes nothing, whose read point could not be confirmed.
+    /// The error of a read or read-only transaction whose read index could not be confirmed.
     #[must_use]
     pub fn from_read_index(error: &ReadIndexError) -> Self {
         match error {
@@ -208,7 +198,7 @@ impl TxnError {
         }
     }
 
-    /// The same as a message.
+    /// Converts the error to its wire form.
     #[must_use]
     pub fn to_detail(&self) -> ErrorDetail {
         let outcome = match self.outcome {
@@ -224,7 +214,7 @@ impl TxnError {
         }
     }
 
-    /// The error that a message stands for. An outcome that is not known is unknown.
+    /// Converts an error from its wire form. An unrecognised outcome becomes `Unknown`.
     #[must_use]
     pub fn from_detail(detail: ErrorDetail) -> Self {
         let outcome = match OutcomeClass::try_from(detail.outcome) {
@@ -239,6 +229,47 @@ impl TxnError {
             retryable: detail.retryable && outcome == Outcome::NotCommitted,
         }
     }
+}
+
+/// Why an operation on the node or the cluster failed.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeError {
+    /// The operation requires the leader.
+    #[error("this node does not lead; {}", match leader { Some(leader) => format!("{} at {} does", leader.name, leader.address), None => "no leader is known".to_owned() })]
+    NotLeader {
+        /// The leader, if known.
+        leader: Option<LeaderInfo>,
+    },
+    /// The request is malformed.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request is unsafe or conflicts with the current state. Nothing was changed.
+    #[error("{0}")]
+    Refused(String),
+    /// Another membership change is in progress. Nothing was changed; retry later.
+    #[error("another change of the membership is under way: {0}")]
+    Busy(String),
+    /// The operation timed out, but may still take effect.
+    #[error("no answer within {} ms: {what}", waited.as_millis())]
+    Timeout {
+        /// The time spent waiting.
+        waited: Duration,
+        /// What did not happen in time.
+        what: String,
+    },
+    /// The operation was started, and its outcome is unknown.
+    #[error("not known whether it took effect: {0}")]
+    Unknown(String),
+    /// The directory was rolled back: it lacks a vote or entry that this node has acknowledged.
+    #[error("the directory was put back to an earlier state: {0}")]
+    RolledBack(String),
+    /// The consensus of this node has stopped.
+    #[error("the consensus of this node has stopped: {0}")]
+    Stopped(String),
+    /// A storage error.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
 }
 
 #[cfg(test)]
@@ -259,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_unknown_and_never_retryable() {
+    fn an_unrecognised_detail_is_unknown_and_never_retryable() {
         let detail =
             ErrorDetail { outcome: 77, reason: "of a later version".to_owned(), retryable: true, ..Default::default() };
         let error = TxnError::from_detail(detail);

@@ -1,4 +1,35 @@
-//! Calamus' replication: the engine's journal as a Raft log.
+//! Replication for Calamus: the engine's journal serves as the Raft log. [`Node`] is the entry point.
+//!
+//! A module depends only on the modules listed after it.
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`node`] | the `Node` handle: start and stop, reads, forwarding, the gRPC service for peers |
+//! | [`cluster`] | background tasks: leadership, membership, failover, watchdog, trimming, repair, seeding |
+//! | [`raft`] | the binding to openraft: core, log store, state machine, network client |
+//! | `openraft_gaps` | workarounds for features that openraft lacks |
+//! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
+//! | [`leader`] | transaction execution: merger, guards and operations, sessions; independent of openraft |
+//! | [`types`] | openraft's type configuration, and conversions to engine and wire types |
+//! | [`error`] | errors for clients and operators |
+//! | [`consensus`] | the trait through which the merger and reads use Raft |
+//!
+//! # A write on the leader
+//!
+//! 1. [`Node::txn`] passes the transaction to the merger, which validates and queues it (`leader/merger/mod.rs`).
+//! 2. The merger executes all queued transactions as one batch and seals it into a record (`leader/merger/stage.rs`).
+//! 3. `Core::propose` passes the record to openraft (`raft/core.rs`).
+//! 4. The log store encodes the record as a frame and appends it to the journal (`raft/log_store.rs`). The network
+//!    client concurrently sends the same bytes to the followers (`raft/client.rs`).
+//! 5. Once the frame is durable on a quorum, the state machine applies it (`raft/state_machine.rs`).
+//! 6. The merger receives the outcome and answers the client (`leader/merger/worker.rs`).
+//!
+//! # A frame on a follower
+//!
+//! 1. The service checks the sender, the checksums, the chain value and the free space (`node/service.rs`).
+//! 2. The log store appends the frame unchanged. The follower acknowledges it after the sync.
+//! 3. A later request reports the commit, and the state machine applies the frame's page changes. A follower never
+//!    executes a transaction.
 
 pub mod cluster;
 mod compat;
@@ -6,7 +37,6 @@ pub mod consensus;
 pub mod error;
 pub mod leader;
 pub mod node;
-pub mod node_error;
 mod openraft_gaps;
 pub mod options;
 pub mod raft;
@@ -19,6 +49,6 @@ mod tests;
 
 pub use compat::*;
 pub use consensus::{LeaderInfo, Leadership};
+pub use error::NodeError;
 pub use node::Node;
-pub use node_error::NodeError;
 pub use options::NodeConfig;

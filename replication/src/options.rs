@@ -1,51 +1,62 @@
-//! Every option of openraft, each set here on purpose: a new default must not change what a node does.
+//! The configuration of a node. Every openraft option is set explicitly, so that new defaults cannot change behaviour.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_engine::replica::FailPoints;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
 use crate::leader::merger::MergerOptions;
-use crate::raft::reach::Reach;
 
-/// How a node takes part in the consensus.
+/// The replication settings of a node.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// A follower that has heard nothing of its leader for the upper end, plus a random part of the range, stands for
-    /// election; the upper end is the leader's lease. 500 to 1000 ms: syncs of 400 ms with a lease of 300 ms made a
-    /// leader refuse writes.
+    /// The upper bound is the leader's lease. A follower campaigns after the lease plus a random value from this range
+    /// without contact. The default is 500 to 1000 ms, because a 300 ms lease made leaders refuse writes during 400 ms
+    /// syncs.
     pub election_timeout: Range<Duration>,
-    /// How often a leader tells idle followers that it lives.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// Frames sent to one follower and not yet acknowledged by it, in bytes. One frame may always be under way.
+    /// The limit of unacknowledged frames per follower, in bytes. One frame may always be in flight.
     pub unacknowledged_bytes: usize,
-    /// How long a follower may take for its next answer on the append stream.
+    /// The timeout for each response on the append stream.
     pub answer_limit: Duration,
-    /// How long connecting to a peer may take.
+    /// The timeout for connecting to a peer.
     pub connect_limit: Duration,
-    /// How long a seeding may go without a sign of progress.
+    /// How long a seeding may run without progress.
     pub seed_stall_limit: Duration,
-    /// How long what was received in a seeding is kept when nobody goes on with it.
+    /// How long the data of an interrupted seeding is kept for resuming.
     pub seed_keep: Duration,
-    /// How much journal a seeding may keep, in bytes: on its source, and on the leader, which goes on behind it.
+    /// How much journal a seeding may retain on its source and on the leader, in bytes.
     pub seed_hold_bytes: u64,
-    /// How much this node sends to nodes that are being seeded from it, all together, in bytes a second; 0 is no limit.
+    /// The combined rate limit of all seed streams from this node, in bytes per second; 0 means unlimited.
     pub seed_bytes_per_second: u64,
-    /// A learner at most this many entries behind is promoted.
+    /// A learner is promoted once it lags by at most this many entries.
     pub promotion_lag_entries: u64,
-    /// After a voter lost its leader's connection, it asks whether the others did too and then elects at once.
+    /// Whether voters start an election as soon as a quorum has lost its connection to the leader.
     pub fast_failover: bool,
-    /// How long a read waits for a quorum round and for what was committed to be applied.
+    /// How long a read waits for its quorum round and for its read index to be applied.
     pub read_patience: Duration,
-    /// Where other members may be, `host:port`, beside where the membership says: needed when all nodes have new addresses.
+    /// Prefer [`Reach::with_members_at`].
     pub members_at: Vec<String>,
-    /// Other ways to nodes than where they say that they are, for tests.
+    /// Addresses that override or supplement the membership.
     pub reach: Reach,
     /// The merger's options.
     pub merger: MergerOptions,
-    /// Planted faults, for tests that must find them.
+    /// Faults to inject, so that tests can prove that they detect them. The default comes from `CALAMUS_MUTANTS`.
+    ///
+    /// | name | fault |
+    /// | --- | --- |
+    /// | `acknowledge_before_sync` | frames are acknowledged as soon as they are queued |
+    /// | `vote_not_synced` | a vote is granted before it is durable |
+    /// | `enable_leader_restore` | a restarted leader resumes its term, even if it lost the end of its log |
+    /// | `no_pre_vote` | elections start without a pre-vote |
+    /// | `read_index_without_quorum` | the leader returns a read index without a quorum round |
+    /// | `transfer_blindly` | leadership is transferred even to a lagging or unresponsive voter |
     #[cfg(feature = "mutants")]
-    pub mutants: Mutants,
+    pub fail_points: FailPoints,
 }
 
 impl Default for NodeConfig {
@@ -67,97 +78,17 @@ impl Default for NodeConfig {
             reach: Reach::default(),
             merger: MergerOptions::default(),
             #[cfg(feature = "mutants")]
-            mutants: Mutants::from_environment(),
+            fail_points: FailPoints::from_environment(),
         }
     }
 }
 
 impl NodeConfig {
-    /// Whether the planted fault *a restarted leader leads on* is on.
-    fn restores_leader(&self) -> bool {
+    pub(crate) fn fail_points(&self) -> FailPoints {
         #[cfg(feature = "mutants")]
-        return self.mutants.enable_leader_restore;
+        return self.fail_points;
         #[cfg(not(feature = "mutants"))]
-        false
-    }
-
-    /// Whether the planted fault *acknowledge before the sync* is on.
-    pub(crate) fn acknowledges_early(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutants.acknowledge_before_sync;
-        #[cfg(not(feature = "mutants"))]
-        false
-    }
-}
-
-impl NodeConfig {
-    /// Whether the planted fault *leadership goes to whoever is named* is on.
-    pub(crate) fn transfers_blindly(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutants.transfer_blindly;
-        #[cfg(not(feature = "mutants"))]
-        false
-    }
-
-    /// Whether the planted fault *no pre-vote* is on.
-    fn elects_without_asking(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutants.no_pre_vote;
-        #[cfg(not(feature = "mutants"))]
-        false
-    }
-
-    /// Whether the planted fault *a read index without a quorum* is on.
-    pub(crate) fn reads_without_quorum(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutants.read_index_without_quorum;
-        #[cfg(not(feature = "mutants"))]
-        false
-    }
-
-    /// Whether the planted fault *a vote that is not synced* is on.
-    pub(crate) fn votes_early(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutants.vote_not_synced;
-        #[cfg(not(feature = "mutants"))]
-        false
-    }
-}
-
-/// Planted faults.
-#[cfg(feature = "mutants")]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mutants {
-    /// A leader that restarts leads the same term again, with whatever of its log reached the disk.
-    pub enable_leader_restore: bool,
-    /// Frames are acknowledged when they are queued.
-    pub acknowledge_before_sync: bool,
-    /// Leadership is handed to a voter that lags or does not answer, too.
-    pub transfer_blindly: bool,
-    /// A vote is given, to another or to oneself, before it is durable.
-    pub vote_not_synced: bool,
-    /// Who hears of no leader stands for election without asking first whether others hear of none.
-    pub no_pre_vote: bool,
-    /// A leader takes itself for the leader, and asks nobody before it says up to where a read has to see.
-    pub read_index_without_quorum: bool,
-}
-
-#[cfg(feature = "mutants")]
-impl Mutants {
-    /// The faults named in `CALAMUS_MUTANTS`, separated by commas: `enable_leader_restore`, `acknowledge_before_sync`,
-    /// `transfer_blindly`, `vote_not_synced`, `no_pre_vote`, `read_index_without_quorum`.
-    #[must_use]
-    pub fn from_environment() -> Self {
-        let named = std::env::var("CALAMUS_MUTANTS").unwrap_or_default();
-        let named = |fault: &str| named.split(',').any(|name| name.trim() == fault);
-        Self {
-            enable_leader_restore: named("enable_leader_restore"),
-            acknowledge_before_sync: named("acknowledge_before_sync"),
-            transfer_blindly: named("transfer_blindly"),
-            vote_not_synced: named("vote_not_synced"),
-            no_pre_vote: named("no_pre_vote"),
-            read_index_without_quorum: named("read_index_without_quorum"),
-        }
+        FailPoints::default()
     }
 }
 
@@ -169,7 +100,7 @@ fn millis(duration: Duration) -> u64 {
 ///
 /// # Errors
 /// When the times contradict each other (heartbeats must be shorter than elections).
-#[allow(deprecated)] // `send_snapshot_timeout` is a field all the same
+#[allow(deprecated)] // the struct literal must set `send_snapshot_timeout`
 pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, ConfigError> {
     Config {
         // Only names the cluster in traces.
@@ -179,51 +110,87 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         heartbeat_interval: millis(config.heartbeat_interval),
         // Heartbeats are never suppressed by other traffic: followers learn the commit index from them.
         heartbeat_min_interval: Some(0),
-        // Not enforced by openraft: our own limits are in `network::client`.
+        // openraft does not enforce these; `raft::snapshot` does.
         install_snapshot_timeout: millis(config.seed_stall_limit),
         send_snapshot_timeout: 0,
-        // Counts entries, not bytes. Bytes are bounded by `log_reader` for each request and by the pump for the stream.
+        // These count entries. The log reader bounds the bytes per request, and the pump those per stream.
         max_payload_entries: 300,
         max_append_entries: Some(4096),
         // Only blocks `add_learner(blocking)`, which we do not use: promotion is in `membership`.
         replication_lag_threshold: 5000,
-        // Checkpoints are the engine's. A snapshot only declares one that is finished (`trimming`).
+        // The engine schedules checkpoints. A snapshot only declares a finished one; see `trimming`.
         snapshot_policy: SnapshotPolicy::Never,
-        // A snapshot is an instruction, it has no chunks.
+        // Unused: a snapshot is an instruction and has no chunks.
         snapshot_max_chunk_size: 1 << 20,
-        // openraft purges nothing by itself; `trimming` says how far.
+        // Only `trimming` triggers purges.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // The merger bounds what is in flight far below these.
+        // The merger keeps far fewer proposals in flight.
         api_channel_size: Some(65536),
         api_batch_capacity: 4096,
-        // The merger has merged already; lingering would only add to every commit's time.
+        // The merger already batches, so lingering would only add latency.
         api_batch_linger_ms: 0,
         notification_channel_size: Some(65536),
         state_machine_channel_size: Some(1024),
         log_stage_capacity: Some(1024),
-        // Followers get a frame while the leader syncs it. Gains up to 10 % in the trial, costs nothing.
+        // Followers receive a frame while the leader syncs it. The measured gain is up to 10 %.
         broadcast_submitted_on_append: Some(true),
         enable_tick: true,
         enable_heartbeat: true,
-        // Not before the node has said what its directory holds, and nobody knows better: see `network::introduce`.
+        // Elections are enabled after the rollback check in `cluster::introduce`.
         enable_elect: false,
         // A leader that was removed hands over once the change is committed.
         removed_leader_step_down: StepDownPolicy::After(150),
-        // `silence` does more: appends and quorum rounds are heartbeats, too.
+        // Replaced by `openraft_gaps::silence`, which also suppresses appends and quorum rounds.
         quorum_loss_probe_interval: None,
         // A node that was cut off must not depose a live leader when it returns.
-        enable_pre_vote: Some(!config.elects_without_asking()),
-        // Between tries on an unreachable peer.
+        enable_pre_vote: Some(!config.fail_points().is_set("no_pre_vote")),
+        // The retry delay for an unreachable peer.
         backoff: "200ms".to_owned(),
         reset_backoff_on_transfer_leader: Some(true),
-        // A follower that lost acknowledged entries must never be fed as if nothing had happened.
+        // Never resume replication silently to a follower that has lost acknowledged entries.
         allow_log_reversion: Some(false),
-        // The default lets a restarted leader go on leading its term, with whatever part of its log reached the disk:
-        // a second proposer of the same (term, index).
-        enable_leader_restore: Some(config.restores_leader()),
+        // By default, a restarted leader resumes its term. If it lost the end of its log, it could then propose a
+        // second entry with the same (term, index).
+        enable_leader_restore: Some(config.fail_points().is_set("enable_leader_restore")),
     }
     .validate()
+}
+
+/// Addresses that override or supplement the membership.
+///
+/// Overrides are for tests, which put a relay between two nodes to slow down or break that link. They apply to every
+/// connection that this node opens to a named peer, and do not affect advertised addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reach {
+    overrides: Arc<BTreeMap<String, String>>,
+    pub(crate) members_at: Vec<String>,
+}
+
+impl Reach {
+    /// Takes a map from node names to the addresses (`host:port`) to use instead of the advertised ones.
+    #[must_use]
+    pub fn new(overrides: BTreeMap<String, String>) -> Self {
+        Self { overrides: Arc::new(overrides), members_at: Vec::new() }
+    }
+
+    /// Adds addresses (`host:port`) at which to look for other members. They are needed when all nodes have moved.
+    #[must_use]
+    pub fn with_members_at(mut self, addresses: Vec<String>) -> Self {
+        self.members_at.extend(addresses);
+        self
+    }
+
+    /// The address to connect to for node `name`: its override, or else `advertised`.
+    #[must_use]
+    pub fn address<'a>(&'a self, name: &str, advertised: &'a str) -> &'a str {
+        self.overrides.get(name).map_or(advertised, String::as_str)
+    }
+
+    /// Whether node `name` has an override.
+    pub(crate) fn names(&self, name: &str) -> bool {
+        self.overrides.contains_key(name)
+    }
 }
 
 #[cfg(test)]
@@ -245,5 +212,13 @@ mod tests {
     fn heartbeats_longer_than_elections_are_refused() {
         let config = NodeConfig { heartbeat_interval: Duration::from_secs(2), ..NodeConfig::default() };
         assert!(openraft_config(&config, "test").is_err());
+    }
+
+    #[test]
+    fn an_override_applies_only_to_its_node() {
+        let reach = Reach::new(BTreeMap::from([("n2".to_owned(), "relay:1".to_owned())]));
+        assert_eq!(reach.address("n2", "n2:7001"), "relay:1");
+        assert_eq!(reach.address("n3", "n3:7001"), "n3:7001");
+        assert_eq!(Reach::default().address("n2", "n2:7001"), "n2:7001");
     }
 }

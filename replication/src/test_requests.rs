@@ -1,4 +1,4 @@
-//! Short ways to write requests and to wait, for tests.
+//! Test helpers for building requests and for waiting.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ pub(crate) fn txn(operations: Vec<Operation>) -> TxnRequest {
     TxnRequest { operations, ..TxnRequest::default() }
 }
 
-/// The value that the get at a place of the answer returned.
+/// The value that the get at index `place` returned.
 pub(crate) fn value_at(response: &TxnResponse, place: usize) -> Option<String> {
     match response.results[place].kind.as_ref().expect("a kind") {
         ResultKind::Get(get) => get.entry.as_ref().map(|entry| String::from_utf8(entry.value.to_vec()).expect("utf-8")),
@@ -62,12 +62,12 @@ pub(crate) fn value_at(response: &TxnResponse, place: usize) -> Option<String> {
     }
 }
 
-/// Waits for something that must happen: a test that is wrong fails instead of waiting for ever.
+/// Awaits a future with a timeout, so that a broken test fails instead of hanging.
 pub(crate) async fn within<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(60), future).await.expect("it happens within a minute")
 }
 
-/// Waits until something holds that nobody tells.
+/// Polls until a condition holds.
 pub(crate) async fn until(holds: impl Fn() -> bool) {
     within(async {
         while !holds() {

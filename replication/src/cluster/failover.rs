@@ -1,42 +1,42 @@
-//! Electing at once when the leader's process is gone, instead of waiting for its lease.
+//! Fast failover: starts an election as soon as the leader's process is gone, without waiting for its lease.
 //!
-//! A leader that is killed takes its listener with it: the append stream breaks and a new connection is refused. A
-//! voter that sees both asks the other voters whether they cannot reach that leader either. When a quorum cannot, each
-//! of them drops its own lease and they stand for election with a pre-vote, staggered by rank.
+//! When a leader is killed, its append stream breaks and new connections are refused. A voter that observes both asks
+//! the other voters whether they have lost the leader too. If a quorum has, each voter drops its lease and campaigns
+//! with a pre-vote, staggered by rank. A leader that refuses connections but keeps sending is not lost.
 //!
-//! A leader whose listener refuses but that goes on speaking is not lost.
+//! # Slow disks
 //!
-//! An attempt that was begun is not abandoned for the next while it may only wait for disks. The candidate saves its vote,
-//! and then each of the others saves its own, with a sync each. With a fixed limit, disks that take half of it for a sync
-//! are never waited for: nodes that have such abandon each other's attempts, and whether one of them is elected is luck. So
-//! the limit grows with the longest of the latest saves here: four of them, for the two that an attempt takes, where the
-//! other's disk may be twice as slow. It ends at the longest election timeout: then openraft's own timer begins an attempt
-//! anew, whatever is done here, so that syncs above half of that need longer timeouts. While this node's own save is
-//! under way the core hears nobody; another attempt would lie in its queue and abandon the one that waits, right behind
-//! the save. (Three nodes, syncs of 350 ms: another leads 1.8 s after a leader was killed, and 2.5 s with 500 ms for each.)
+//! An election takes two syncs in sequence: the candidate saves its vote, then the voters save theirs. With a fixed
+//! timeout, nodes with slow disks would keep aborting each other's attempts. The timeout is therefore four times the
+//! longest recent vote save, which allows for a peer's disk that is twice as slow. It is capped at the maximum election
+//! timeout, when openraft starts a new attempt anyway. Syncs that take more than half of that need longer election
+//! timeouts.
 //!
-//! Why it is safe: a lease only keeps voters from deposing a leader that is alive; no read here relies on one, so an
-//! election too many costs a leader its office and nothing else. Raft's votes are untouched. A partition, where
-//! connections time out instead of being refused, is left to the timers.
+//! No attempt starts while this node saves a vote. The core is blocked then, so the new attempt would wait in its queue
+//! and abort the current one right after the save. With three nodes and 350 ms syncs, failover takes 1.8 s, against 2.5
+//! s with a fixed 500 ms per attempt.
+//!
+//! # Safety
+//!
+//! A lease only stops voters from deposing a live leader. No read relies on it, and Raft's voting rules are unchanged.
+//! An unnecessary election therefore costs only a leader change. In a partition, connections time out instead of being
+//! refused, and the normal election timers apply.
 
 use std::io::ErrorKind;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 use futures::future::join_all;
 use openraft::raft::TransferLeaderRequest;
-use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::raft::core::Core;
 use crate::raft::peers::{Lane, Peers};
 use crate::raft::vote_saves::VoteSaves;
-use crate::types::{RaftVote, convert};
+use crate::types::{self, RaftVote};
 
 /// A dying listener may still accept: one refusal is not enough.
 const PROBES: usize = 3;
@@ -45,71 +45,28 @@ const PROBE_LIMIT: Duration = Duration::from_millis(50);
 /// How long a listener may outlive its connections.
 const GONE_ROUNDS: usize = 10;
 const GONE_PAUSE: Duration = Duration::from_millis(10);
-/// How long the others may take to find out too.
+/// How long the other voters may take to notice the loss.
 const ASK_ROUNDS: usize = 20;
 const ASK_PAUSE: Duration = Duration::from_millis(10);
-/// The second in rank stands this much later than the first: a pre-vote round fits in it.
+/// The delay between two ranks, long enough for a pre-vote round.
 const STAGGER: Duration = Duration::from_millis(15);
-/// How long a candidacy that was begun may take at least, where disks are quick.
+/// The timeout of an attempt on fast disks.
 const CANDIDACY_LIMIT: Duration = Duration::from_millis(500);
-/// In longest saves of a vote: how long a candidacy may take where disks are slow.
+/// The timeout of an attempt on slow disks, as a multiple of the longest vote save.
 const CANDIDACY_SAVES: u32 = 4;
 const ELECTION_ROUNDS: usize = 8;
 const ELECTION_PAUSE: Duration = Duration::from_millis(40);
-/// No raft id is 0 outside openraft's own tests: nobody takes leadership over by this name.
-const NOBODY: u64 = 0;
+/// A transfer target that matches no node, because raft ids are never 0.
+const NO_NODE: u64 = 0;
 
-/// Tells when a stream from a leader ended, and when a leader was last heard of.
-#[derive(Clone)]
-pub struct Lost(Arc<Notify>, Arc<Mutex<Instant>>);
-
-impl Default for Lost {
-    fn default() -> Self {
-        Self(Arc::default(), Arc::new(Mutex::new(Instant::now())))
+/// Whether this node follows the leader of `vote`, cannot connect to it, and receives nothing from it while trying.
+pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
+    if core.metrics().vote != *vote {
+        return false;
     }
-}
-
-/// Held while a leader's stream is open.
-pub(crate) struct Connected(Arc<Notify>);
-
-impl Drop for Connected {
-    fn drop(&mut self) {
-        self.0.notify_one();
-    }
-}
-
-impl Lost {
-    /// A leader's stream is open.
-    pub(crate) fn connected(&self) -> Connected {
-        self.heard();
-        Connected(Arc::clone(&self.0))
-    }
-
-    /// A leader has sent something.
-    pub(crate) fn heard(&self) {
-        *self.1.lock() = Instant::now();
-    }
-
-    /// How long nothing was heard of a leader.
-    pub(crate) fn silent_for(&self) -> Duration {
-        self.1.lock().elapsed()
-    }
-
-    fn heard_since(&self, moment: Instant) -> bool {
-        *self.1.lock() > moment
-    }
-
-    /// Whether this node follows the leader of `vote`, cannot connect to it, and hears nothing of it meanwhile.
-    pub(crate) async fn also_lost(&self, core: &Core, vote: &RaftVote) -> bool {
-        if core.metrics().vote != *vote {
-            return false;
-        }
-        let began = Instant::now();
-        match leader_address(core, vote) {
-            Some(address) => refused(&address).await && !self.heard_since(began),
-            None => false,
-        }
-    }
+    let began = Instant::now();
+    let Some(address) = leader_address(core, vote) else { return false };
+    refused(&address).await && !core.leader_contact.seen_since(began)
 }
 
 fn leader_address(core: &Core, vote: &RaftVote) -> Option<String> {
@@ -117,7 +74,7 @@ fn leader_address(core: &Core, vote: &RaftVote) -> Option<String> {
     core.membership().get_node(&leader).and_then(|_| core.peers.way_to(RaftId(leader)))
 }
 
-/// Whether every try to connect is refused.
+/// Whether every connection attempt is refused.
 async fn refused(address: &str) -> bool {
     for probe in 0..PROBES {
         if probe > 0 {
@@ -131,23 +88,23 @@ async fn refused(address: &str) -> bool {
     true
 }
 
-/// Runs until the core stops. Silence is looked into too: a stream may have been broken before the leader was lost, and
-/// whoever stood first may not have been elected.
-pub(crate) async fn run(core: Core, peers: Arc<Peers>, lost: Lost) {
+/// Runs until the core stops. Silence also triggers a check, because the stream may have broken before the leader died,
+/// or the first candidate may have lost.
+pub(crate) async fn run(core: Core) {
     let silence = core.config.heartbeat_interval * 3;
     loop {
         let ended = tokio::select! {
-            () = lost.0.notified() => true,
+            () = core.leader_contact.disconnected() => true,
             () = tokio::time::sleep(silence) => false,
             () = core.stopped() => return,
         };
-        if core.config.fast_failover && (ended || lost.silent_for() > silence) {
-            replace_leader(&core, &peers, &lost).await;
+        if core.config.fast_failover && (ended || core.leader_contact.silent_for() > silence) {
+            replace_leader(&core).await;
         }
     }
 }
 
-async fn replace_leader(core: &Core, peers: &Peers, lost: &Lost) {
+async fn replace_leader(core: &Core) {
     let began = Instant::now();
     let metrics = core.metrics();
     let vote = metrics.vote;
@@ -158,67 +115,67 @@ async fn replace_leader(core: &Core, peers: &Peers, lost: &Lost) {
     }
     if vote.committed {
         let Some(address) = leader_address(core, &vote) else { return };
-        if !is_gone(core, &address, &vote).await || !quorum_lost(core, peers, &vote, &voters).await {
+        if !is_gone(core, &address, &vote).await || !quorum_lost(core, &vote, &voters).await {
             return;
         }
-        // Nobody reaches its listener, but it speaks: the way to it is broken, not the leader.
-        if lost.heard_since(began) && matches!(now(core, &vote), Now::Same) {
+        // The leader is still sending, so only the path to its listener is broken.
+        if core.leader_contact.seen_since(began) && matches!(now(core, &vote), VoteState::Same) {
             return;
         }
         tracing::info!(leader, "a quorum has lost the leader: electing at once");
-        // "Leadership goes to nobody" drops this node's lease and changes nothing else.
-        // It is refused where the vote has changed; that vote gave no lease.
-        let drop_lease = TransferLeaderRequest::new(vote, NOBODY, None);
+        // A transfer to no node drops this node's lease and has no other effect. openraft rejects it if the vote has
+        // changed, but such a vote carries no lease.
+        let drop_lease = TransferLeaderRequest::new(vote, NO_NODE, None);
         if core.raft.handle_transfer_leader(drop_lease).await.is_err() {
             return;
         }
     } else {
-        // Another stands for election already. If its log is shorter than this node's, it is not elected: after giving
-        // it the time it needs, this node stands too.
+        // Another node is campaigning, but loses if its log is shorter than this node's. Give it time, then campaign
+        // too.
         tokio::time::sleep(ELECTION_PAUSE).await;
     }
     let mut ranks: Vec<u64> = voters.into_iter().filter(|id| *id != leader).collect();
     ranks.sort_unstable();
     let rank = ranks.iter().position(|id| *id == metrics.id).unwrap_or(0);
     tokio::time::sleep(STAGGER * u32::try_from(rank).unwrap_or(u32::MAX).min(8)).await;
-    stand(core, &vote).await;
+    campaign(core, &vote).await;
 }
 
-/// Stands for election until there is a leader, or it was tried often enough.
-async fn stand(core: &Core, vote: &RaftVote) {
+/// Campaigns until there is a leader or the attempts are used up.
+async fn campaign(core: &Core, vote: &RaftVote) {
     let mut candidacy = Candidacy::default();
     let mut attempts = 0;
     while attempts < ELECTION_ROUNDS {
-        if matches!(now(core, vote), Now::Led) {
+        if matches!(now(core, vote), VoteState::Led) {
             return;
         }
-        // Asked before the vote is looked at: of a save that ends in between the vote is shown.
+        // Read the limit before the vote. If a save finishes in between, the metrics already show its vote.
         let limit = candidacy_limit(&core.config.election_timeout, &core.vote_saves);
         let metrics = core.metrics();
-        if candidacy.may_stand(&metrics.vote, metrics.id, Instant::now(), limit) {
+        if candidacy.may_campaign(&metrics.vote, metrics.id, Instant::now(), limit) {
             attempts += 1;
             if core.raft.trigger().elect(true).await.is_err() {
                 return;
             }
         }
-        // Two that stood against each other must not do so again at the same moment.
+        // Jitter keeps two candidates from colliding again.
         tokio::time::sleep(ELECTION_PAUSE + rand::random_range(Duration::ZERO..STAGGER)).await;
     }
 }
 
-/// How long a candidacy may take; `None` while a vote is being saved: as long as that does.
+/// The timeout of an attempt, or `None` (no timeout) while a vote is being saved.
 fn candidacy_limit(election: &Range<Duration>, saves: &VoteSaves) -> Option<Duration> {
     let slow = saves.longest().saturating_mul(CANDIDACY_SAVES).min(election.end);
     (!saves.is_saving()).then(|| election.start.min(CANDIDACY_LIMIT).max(slow))
 }
 
-/// This node's own candidacy, as it was last seen.
+/// The term of this node's current attempt, and when it was first observed.
 #[derive(Default)]
 struct Candidacy(Option<(u64, Instant)>);
 
 impl Candidacy {
-    /// Whether a new attempt may be made: not while one of this node's is younger than `limit`, nor while there is none.
-    fn may_stand(&mut self, vote: &RaftVote, id: u64, now: Instant, limit: Option<Duration>) -> bool {
+    /// Whether a new attempt may start. It may not if `limit` is `None` or the current attempt is younger than `limit`.
+    fn may_campaign(&mut self, vote: &RaftVote, id: u64, now: Instant, limit: Option<Duration>) -> bool {
         let Some(limit) = limit else { return false };
         if vote.committed || vote.leader_id.voted_for != id {
             self.0 = None;
@@ -234,31 +191,31 @@ impl Candidacy {
     }
 }
 
-/// What has become of the vote for the leader that seems lost.
-enum Now {
+/// How the current vote compares with the vote for the suspected leader.
+enum VoteState {
     Same,
-    /// Another stands for election already: whoever let it has found the leader lost too.
+    /// Another node is campaigning, so the nodes that granted its pre-vote have lost the leader too.
     Electing,
     /// There is a leader.
     Led,
 }
 
-fn now(core: &Core, vote: &RaftVote) -> Now {
+fn now(core: &Core, vote: &RaftVote) -> VoteState {
     match core.metrics().vote {
-        current if current == *vote => Now::Same,
-        current if current.committed => Now::Led,
-        _ => Now::Electing,
+        current if current == *vote => VoteState::Same,
+        current if current.committed => VoteState::Led,
+        _ => VoteState::Electing,
     }
 }
 
-/// Whether the leader of `vote` is gone. A stream also breaks when the leader only ends it; and a process that dies may
-/// close its connections before its listener.
+/// Whether the leader of `vote` is gone. A live leader may also close a stream, and a dying process may close its
+/// connections before its listener.
 async fn is_gone(core: &Core, address: &str, vote: &RaftVote) -> bool {
     for _ in 0..GONE_ROUNDS {
         match now(core, vote) {
-            Now::Same => {}
-            Now::Electing => return true,
-            Now::Led => return false,
+            VoteState::Same => {}
+            VoteState::Electing => return true,
+            VoteState::Led => return false,
         }
         if refused(address).await {
             return true;
@@ -269,18 +226,18 @@ async fn is_gone(core: &Core, address: &str, vote: &RaftVote) -> bool {
 }
 
 /// Whether this node and enough others have lost the leader of `vote`.
-async fn quorum_lost(core: &Core, peers: &Peers, vote: &RaftVote, voters: &[u64]) -> bool {
+async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
     let id = core.metrics().id;
     let others: Vec<u64> =
         voters.iter().copied().filter(|other| *other != id && *other != vote.leader_id.voted_for).collect();
     for _ in 0..ASK_ROUNDS {
-        // Were this node to give up now, and the one that stands have a shorter log, nobody would be elected.
+        // Do not give up during another node's campaign: if its log is shorter, no leader would be elected.
         match now(core, vote) {
-            Now::Same => {}
-            Now::Electing => return true,
-            Now::Led => return false,
+            VoteState::Same => {}
+            VoteState::Electing => return true,
+            VoteState::Led => return false,
         }
-        let answers = join_all(others.iter().map(|other| ask(peers, RaftId(*other), vote))).await;
+        let answers = join_all(others.iter().map(|other| ask(&core.peers, RaftId(*other), vote))).await;
         let lost = 1 + answers.into_iter().filter(|lost| *lost).count();
         if lost > voters.len() / 2 {
             return true;
@@ -292,7 +249,7 @@ async fn quorum_lost(core: &Core, peers: &Peers, vote: &RaftVote, voters: &[u64]
 
 async fn ask(peers: &Peers, other: RaftId, vote: &RaftVote) -> bool {
     let Ok(mut client) = peers.client(other, Lane::Control) else { return false };
-    let request = wire::LeaderLostRequest { envelope: peers.envelope(other), vote: Some(convert::vote_to_wire(vote)) };
+    let request = wire::LeaderLostRequest { envelope: peers.envelope(other), vote: Some(types::vote_to_wire(vote)) };
     let limit = PROBE_LIMIT * 2;
     matches!(tokio::time::timeout(limit, client.leader_lost(request)).await, Ok(Ok(answer)) if answer.get_ref().lost)
 }
@@ -310,27 +267,27 @@ mod tests {
     }
 
     #[test]
-    fn a_candidacy_that_waits_is_left_alone_for_its_time() {
+    fn an_attempt_is_not_restarted_before_its_timeout() {
         let (mut candidacy, start) = (Candidacy::default(), Instant::now());
         let limit = Some(Duration::from_millis(500));
         let mut may =
-            |vote: &RaftVote, millis| candidacy.may_stand(vote, 7, start + Duration::from_millis(millis), limit);
-        assert!(may(&vote(4, 3), 0), "another's");
-        assert!(!may(&vote(5, 7), 40), "its own, new");
+            |vote: &RaftVote, millis| candidacy.may_campaign(vote, 7, start + Duration::from_millis(millis), limit);
+        assert!(may(&vote(4, 3), 0), "a vote for another node");
+        assert!(!may(&vote(5, 7), 40), "a new attempt of this node");
         assert!(!may(&vote(5, 7), 539));
         assert!(may(&vote(5, 7), 540), "it took too long");
-        assert!(!may(&vote(6, 7), 580), "the next is new again");
-        assert!(may(&vote(7, 3), 600), "another stands");
+        assert!(!may(&vote(6, 7), 580), "the next attempt has its own timeout");
+        assert!(may(&vote(7, 3), 600), "another node campaigns");
         assert!(!may(&vote(6, 7), 620));
     }
 
     #[test]
-    fn a_candidacy_may_take_as_long_as_the_disks_make_it() {
+    fn the_attempt_timeout_grows_with_disk_latency() {
         let millis = Duration::from_millis;
         let limit = |election: Range<u64>, save| {
             let saves = VoteSaves::default();
             saves.note(millis(save));
-            candidacy_limit(&(millis(election.start)..millis(election.end)), &saves).expect("nothing is saved now")
+            candidacy_limit(&(millis(election.start)..millis(election.end)), &saves).expect("no save is in progress")
         };
         assert_eq!(limit(500..1000, 1), millis(500));
         assert_eq!(limit(500..1000, 125), millis(500));
@@ -342,27 +299,16 @@ mod tests {
     }
 
     #[test]
-    fn nobody_stands_while_a_vote_is_saved() {
+    fn no_attempt_starts_while_a_vote_is_saved() {
         let (saves, election) = (VoteSaves::default(), Duration::from_millis(500)..Duration::from_millis(1000));
         let (mut candidacy, start) = (Candidacy::default(), Instant::now());
         let hour = Duration::from_secs(3600);
-        let mut may = |vote: &RaftVote, now| candidacy.may_stand(vote, 7, now, candidacy_limit(&election, &saves));
-        assert!(may(&vote(4, 3), start), "another's");
+        let mut may = |vote: &RaftVote, now| candidacy.may_campaign(vote, 7, now, candidacy_limit(&election, &saves));
+        assert!(may(&vote(4, 3), start), "a vote for another node");
         let saving = saves.begin();
-        assert!(!may(&vote(4, 3), start + hour), "the core shows what it was, and this node's own vote is under way");
+        assert!(!may(&vote(4, 3), start + hour), "the metrics show the old vote during the save");
         drop(saving);
-        assert!(!may(&vote(5, 7), start + hour), "its own, which is shown now");
+        assert!(!may(&vote(5, 7), start + hour), "the metrics show the new vote");
         assert!(may(&vote(5, 7), start + hour * 2));
-    }
-
-    #[test]
-    fn who_speaks_or_connects_is_heard() {
-        let (lost, began) = (Lost::default(), Instant::now());
-        assert!(!lost.heard_since(began));
-        lost.heard();
-        assert!(lost.heard_since(began));
-        let again = Instant::now();
-        drop(lost.connected());
-        assert!(lost.heard_since(again));
     }
 }

@@ -1,45 +1,50 @@
-//! Whether this node leads, as the merger may rely on it.
+//! Confirms, publishes and transfers this node's leadership.
 //!
-//! openraft shows a node as leader as soon as it is elected, and goes on showing it when the quorum is lost. Proposing
-//! on that would stage on a state that misses what earlier leaders committed, and go on staging while nothing commits.
-//! So *leading* is shown only after a quorum round of this very term and once its read point is applied here (which
-//! includes this leader's own first entry); and on any doubt — the metrics change, a proposal is refused or lost, the
-//! disk hangs, the node hands over — *following* is shown first and asked after.
+//! openraft reports a node as leader as soon as it is elected, and even after it has lost its quorum. The merger cannot
+//! rely on that: it would stage on a state that lacks earlier commits, or keep staging while nothing commits.
+//!
+//! [`run`] publishes *leading* only after a quorum round in the current term, once the round's read index is applied.
+//! That includes the leader's first entry. After a role change, a refused or lost proposal, a hung disk or a transfer,
+//! it publishes *following* first and then confirms again.
+//!
+//! A leader accepts no transactions during a transfer. It therefore transfers only to a voter that has just responded
+//! and lacks few entries, which the voter receives before it campaigns.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use calamus_engine::ids::{RaftId, Term};
+use calamus_engine::ids::{LogIndex, Term};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::consensus::{LeaderInfo, Leadership};
-use crate::raft::core::{Core, Standing};
-use crate::raft::peers::Peers;
+use crate::consensus::Leadership;
+use crate::error::NodeError;
+use crate::openraft_gaps::silence::QuorumLoss;
+use crate::raft::core::{Core, PeerProgress, RaftRole};
 
-/// Between the first two tries to confirm a leadership. The first one often comes before the core is ready for it, and all
-/// transactions wait for the next one.
+/// The first retry delay. It is short because the first attempt often comes before the core is ready, and all
+/// transactions wait for the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
-/// Pauses double up to this: a leadership that no quorum answers is asked for again and again.
+/// The retry delay doubles up to this limit.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
 /// Runs until the core stops; the last state is `Stopped`.
-pub(crate) async fn run(core: Core, peers: Arc<Peers>, leadership: watch::Sender<Leadership>) {
+pub(crate) async fn run(core: Core, leadership: watch::Sender<Leadership>) {
     let mut seen = core.watch();
     let mut doubted = false;
     let mut pause = FIRST_PAUSE;
     loop {
-        peers.learn(core.membership().membership());
-        let standing = core.standing();
-        let wanted = match &standing {
-            Standing::Stopped { why } => {
+        core.peers.learn(core.membership().membership());
+        let role = core.role();
+        let wanted = match &role {
+            RaftRole::Stopped { why } => {
                 leadership.send_replace(Leadership::Stopped { why: why.clone() });
                 return;
             }
-            Standing::Following { term, leader } => following(&core, *term, *leader),
-            Standing::Elected { term } => {
+            RaftRole::Following { term, leader } => following(&core, *term, *leader),
+            RaftRole::Elected { term } => {
                 let shown = leadership.borrow().leading() == Some(*term);
-                let held = core.refuse.load(Ordering::Acquire);
+                let held = core.refusing.load(Ordering::Acquire);
                 if shown && !doubted && !held {
                     Leadership::Leading { term: *term }
                 } else {
@@ -48,35 +53,35 @@ pub(crate) async fn run(core: Core, peers: Arc<Peers>, leadership: watch::Sender
             }
         };
         doubted = false;
-        show(&leadership, wanted);
-        if let Standing::Elected { term } = standing
+        publish(&leadership, wanted);
+        if let RaftRole::Elected { term } = role
             && leadership.borrow().leading().is_none()
-            && !core.refuse.load(Ordering::Acquire)
+            && !core.refusing.load(Ordering::Acquire)
         {
-            // A leadership that is lost meanwhile is never shown.
+            // Never publish a leadership that was lost during its confirmation.
             let confirmed = decided(confirm(&core, term), pause, lost(&core, term)).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
-            if !confirmed || core.standing() != (Standing::Elected { term }) {
+            if !confirmed || core.role() != (RaftRole::Elected { term }) {
                 continue;
             }
-            show(&leadership, Leadership::Leading { term });
+            publish(&leadership, Leadership::Leading { term });
         }
         pause = FIRST_PAUSE;
         tokio::select! {
             more = core.changed(&mut seen) => {
-                if !more && !matches!(core.standing(), Standing::Stopped { .. }) {
+                if !more && !matches!(core.role(), RaftRole::Stopped { .. }) {
                     leadership.send_replace(Leadership::Stopped { why: "the consensus ended".to_owned() });
                     return;
                 }
             }
-            () = core.doubt.notified() => doubted = true,
-            () = core.stop.given() => {}
+            () = core.recheck_leadership.notified() => doubted = true,
+            () = core.stop.wait() => {}
         }
     }
 }
 
-/// Whether a leadership is confirmed. One that is not is asked for again after a pause, unless it is lost: then who leads
-/// now is to be shown at once, because transactions wait for that.
+/// Returns the result of a confirmation, after `pause` if it failed. Returns `false` at once if leadership is lost,
+/// because transactions wait for the new leader to be published.
 async fn decided(confirmed: impl Future<Output = bool>, pause: Duration, lost: impl Future<Output = ()>) -> bool {
     let asked = async {
         let confirmed = confirmed.await;
@@ -91,7 +96,7 @@ async fn decided(confirmed: impl Future<Output = bool>, pause: Duration, lost: i
     }
 }
 
-fn show(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
+fn publish(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
     leadership.send_if_modified(|shown| {
         let changes = *shown != wanted;
         if changes {
@@ -103,35 +108,81 @@ fn show(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
 }
 
 fn following(core: &Core, term: Term, leader: Option<u64>) -> Leadership {
-    Leadership::Following { term, leader: leader.and_then(|id| leader_info(core, term, id)) }
-}
-
-/// What the membership says of a leader.
-pub(crate) fn leader_info(core: &Core, term: Term, id: u64) -> Option<LeaderInfo> {
-    let membership = core.membership();
-    let node = membership.get_node(&id)?;
-    let address = core.peers.places.of(RaftId(id)).unwrap_or_else(|| node.address.clone());
-    Some(LeaderInfo { raft_id: RaftId(id), name: node.name.clone(), address, term })
+    Leadership::Following { term, leader: leader.and_then(|id| core.leader_info(term, id)) }
 }
 
 async fn confirm(core: &Core, term: Term) -> bool {
-    // Each asks a quorum, and neither needs to wait for the other's answers.
-    let takes_proposals = async { core.takes_proposals().await.then_some(()).ok_or(()) };
-    let read_point = async { core.lead_read_index(Some(term)).await.map_err(drop) };
-    let Ok(((), read)) = tokio::try_join!(takes_proposals, read_point) else {
+    // Both checks contact a quorum, and they are independent.
+    let accepts_proposals = async { core.accepts_proposals().await.then_some(()).ok_or(()) };
+    let read_point = async { core.leader_read_index(Some(term)).await.map_err(drop) };
+    let Ok(((), read)) = tokio::try_join!(accepts_proposals, read_point) else {
         return false;
     };
-    core.wait_applied(read, core.config.election_timeout.end).await.is_ok()
+    core.wait_applied_within(read, core.config.election_timeout.end).await.is_ok()
 }
 
 /// Waits until this node is not the elected leader of `term`.
 async fn lost(core: &Core, term: Term) {
     let mut seen = core.watch();
-    while core.standing() == (Standing::Elected { term }) {
+    while core.role() == (RaftRole::Elected { term }) {
         tokio::select! {
             more = core.changed(&mut seen) => if !more { return },
-            () = core.stop.given() => return,
+            () = core.stop.wait() => return,
         }
+    }
+}
+
+/// A member is unresponsive after this many heartbeat intervals without a response.
+const FRESH_HEARTBEATS: u32 = 3;
+
+/// Checks that a voter can take over at once. The error continues a sentence that begins with the voter's name.
+fn check_progress(progress: PeerProgress, last: Option<LogIndex>, fresh: Duration, most: u64) -> Result<(), String> {
+    if progress.last_answer.is_none_or(|age| age > fresh) {
+        return Err("does not answer".to_owned());
+    }
+    let count = |index: Option<LogIndex>| index.map_or(0, |index| index.0 + 1);
+    let lacks = count(last).saturating_sub(count(progress.matched));
+    if lacks > most {
+        return Err(format!("lacks {lacks} entries, and may lack {most}; wait until it has them"));
+    }
+    Ok(())
+}
+
+/// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns the voter's name.
+pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError> {
+    if !core.is_elected() {
+        return Err(NodeError::NotLeader { leader: core.leader() });
+    }
+    let members = super::membership::committed_members(core);
+    let target = if to.is_empty() {
+        core.successor().ok_or_else(|| NodeError::Refused("no other voter answers".to_owned()))?
+    } else {
+        let named = members.iter().find(|member| member.name == to && member.voter);
+        named.ok_or_else(|| NodeError::Refused(format!("no voter is called {to:?}")))?.raft_id
+    };
+    let name = members.iter().find(|member| member.raft_id == target).map_or_else(String::new, |m| m.name.clone());
+    if target == core.peers.this().0 {
+        return Ok(name);
+    }
+    let (fresh, max_lag) = (core.config.heartbeat_interval * FRESH_HEARTBEATS, core.config.promotion_lag_entries);
+    let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
+    if !core.config.fail_points().is_set("transfer_blindly") {
+        able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;
+    }
+    let limit = core.config.election_timeout.end * 3;
+    let moved = core.transfer(target, limit).await;
+    moved.map_err(|_| NodeError::Timeout { waited: limit, what: format!("{name} has not taken over") })?;
+    Ok(name)
+}
+
+/// Silences this node while it leads without a quorum; see `openraft_gaps::silence`. Runs until the core stops.
+pub(crate) async fn silence_without_quorum(core: Core) {
+    let longest = core.config.election_timeout.end;
+    let mut loss = QuorumLoss::default();
+    let mut tick = tokio::time::interval((longest / 20).max(Duration::from_millis(5)));
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while core.runs_after(tick.tick()).await {
+        core.peers.silence.set(loss.is_silent(Instant::now(), core.is_elected(), core.leads_a_quorum(), longest));
     }
 }
 
@@ -145,14 +196,33 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(60);
 
     async fn soon(work: impl Future<Output = bool>) -> bool {
-        tokio::time::timeout(LIMIT, work).await.expect("nothing is waited for")
+        tokio::time::timeout(LIMIT, work).await.expect("it finishes without waiting")
     }
 
     #[tokio::test]
-    async fn a_leadership_that_is_lost_is_waited_for_no_longer() {
+    async fn losing_leadership_ends_the_wait() {
         assert!(!soon(decided(ready(false), HOUR, tokio::task::yield_now())).await, "in the pause");
-        assert!(!soon(decided(pending(), HOUR, tokio::task::yield_now())).await, "while it is asked for");
+        assert!(!soon(decided(pending(), HOUR, tokio::task::yield_now())).await, "during the confirmation");
         assert!(soon(decided(ready(true), HOUR, pending())).await);
-        assert!(!soon(decided(ready(false), Duration::ZERO, pending())).await, "asked for again after the pause");
+        assert!(!soon(decided(ready(false), Duration::ZERO, pending())).await, "a failure returns after the pause");
+    }
+
+    #[test]
+    fn an_unresponsive_or_lagging_voter_cannot_take_over() {
+        let fresh = Duration::from_millis(300);
+        let may = |answered: Option<u64>, matched: Option<u64>| {
+            let progress =
+                PeerProgress { matched: matched.map(LogIndex), last_answer: answered.map(Duration::from_millis) };
+            check_progress(progress, Some(LogIndex(1_000)), fresh, 256)
+        };
+        assert_eq!(may(Some(300), Some(744)), Ok(()));
+        assert!(may(Some(301), Some(1_000)).unwrap_err().contains("does not answer"));
+        assert!(may(None, Some(1_000)).unwrap_err().contains("does not answer"));
+        assert!(may(Some(0), Some(743)).unwrap_err().contains("lacks 257 entries"));
+        assert!(may(Some(0), None).unwrap_err().contains("lacks 1001 entries"));
+        assert_eq!(
+            check_progress(PeerProgress { matched: None, last_answer: Some(fresh) }, Some(LogIndex(255)), fresh, 256),
+            Ok(())
+        );
     }
 }

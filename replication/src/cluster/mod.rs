@@ -1,6 +1,19 @@
+//! The background tasks and operator requests that keep a cluster working.
+//!
+//! | module | role |
+//! | --- | --- |
+//! | `leadership` | confirms, publishes and transfers leadership |
+//! | [`membership`] | adds, promotes, replaces and removes members |
+//! | `failover` | starts an election as soon as the leader's process is gone |
+//! | `watchdog` | reacts to a hung, failed or full disk |
+//! | `trimming` | purges the log after checkpoints |
+//! | `repair` | fetches damaged pages and frames from peers |
+//! | [`seeding`] | copies the database to a new or lagging node |
+//! | `discovery` | finds members whose addresses have changed |
+//! | `introduce` | checks at startup that the directory was not rolled back |
+
 pub(crate) mod discovery;
-pub mod failover;
-pub(crate) mod handover;
+pub(crate) mod failover;
 pub(crate) mod introduce;
 pub(crate) mod leadership;
 pub mod membership;

@@ -1,35 +1,34 @@
-//! A disk that hangs or fails.
+//! Reacts to a disk that hangs, fails or runs out of space.
 //!
-//! A disk that hangs must not keep a leader in office: nothing it is given would become durable, while its heartbeats,
-//! which need no disk, keep the others from electing.
+//! # A hung disk
 //!
-//! | the oldest sync under way | what happens |
+//! A leader with a hung disk must step aside. It can persist nothing, yet its heartbeats prevent an election. With E as
+//! the maximum election timeout:
+//!
+//! | the oldest pending sync | action |
 //! | --- | --- |
-//! | younger than the longest election timeout | nothing |
-//! | older | proposals are refused, leadership is handed to a voter that answers |
-//! | older, and this node still leads a quorum ten such timeouts later | the consensus stops; local reads go on |
-//! | older than thirty, whoever leads | the same |
-//! | done before that | proposals are taken again |
+//! | is younger than E | none |
+//! | is older than E | a leader refuses proposals and transfers leadership |
+//! | is pending 10 E later, and this node still leads | the consensus stops; local reads continue |
+//! | is older than 30 E, in any role | the same |
+//! | completes before that | proposals are accepted again |
 //!
-//! Why not earlier: on a disk that is only slow, or that all nodes share, syncs of several hundred milliseconds come and
-//! go. Nothing is lost by them, since a quorum commits without this node's disk; but handing over at half an election
-//! timeout moved leadership from one slow disk to the next, and stopping one timeout later left nodes stopped for good
-//! that were slow for a second. See `docs/decisions/0007`.
+//! Shorter limits do harm. Slow or shared disks often take several hundred milliseconds per sync, and a quorum can
+//! commit without this disk. Reacting after E/2 moves leadership from one slow disk to the next, and stopping soon
+//! after takes down nodes that were slow for a second. See `docs/decisions/0007`.
 //!
-//! Whether it leads is not asked of the core alone. Once another node asks for its vote, the core waits for the disk with
-//! that, and until then goes on showing what it was: elected. So this node only counts as leading while a quorum has
-//! answered it within an election timeout. Where another leads, a disk that comes back finds its node a follower. One
-//! that does not come back is no use to anybody: linearizable reads wait for a core that waits for it. After thirty
-//! timeouts the node says so, whatever its core shows.
+//! A node counts as leading only if a quorum has responded within E. A core that is blocked on saving a vote still
+//! reports itself as elected, but becomes a follower when the disk recovers. If the disk never recovers, linearizable
+//! reads would wait forever, hence the limit of 30 E.
 //!
-//! A sync of the journal that *fails* ends the consensus by itself: the journal is poisoned and openraft gets the error.
-//! A checkpoint that fails reaches openraft in no way: the node would go on appending and applying, and keep in memory
-//! what it cannot write any more. So the engine's status is looked at: once it says that storage has failed, this node
-//! takes no more proposals, hands leadership over if it has it, and stops its consensus whether or not that worked; it
-//! serves local reads. That the disk has no space is no failure: the engine tries again, and a leader that is short of
-//! space hands leadership over to a voter that is not.
+//! # A failed disk
+//!
+//! A failed journal sync poisons the journal and stops openraft. A failed checkpoint does not reach openraft, so the
+//! node would keep accumulating pages that it cannot write. This task therefore polls the engine. On a failure it
+//! refuses proposals, tries to transfer leadership and stops the consensus. Local reads continue.
+//!
+//! A full disk is not a failure. The engine retries, and the leader transfers leadership to a voter with space.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_engine::{Engine, SpaceLevel};
@@ -37,12 +36,12 @@ use tokio::time::Instant;
 
 use crate::raft::core::Core;
 
-/// A leader that cannot hand over stops after so many election timeouts.
+/// A leader that cannot transfer leadership stops after this many election timeouts.
 const STOP_AFTER: u32 = 10;
-/// A disk that has not answered for so many election timeouts is given up, whoever leads.
+/// Any node stops when a sync has hung for this many election timeouts.
 const GIVE_UP_AFTER: u32 = 30;
 
-/// What to do about the age of the oldest sync.
+/// The reaction to the age of the oldest sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -51,16 +50,16 @@ enum Step {
     Stop,
 }
 
-/// When leadership should have moved since.
 #[derive(Debug, Default)]
 struct Watchdog {
+    /// When the leadership transfer was started.
     since: Option<Instant>,
     /// When the journal was last seen waiting for space, files or memory.
     starved_at: Option<Instant>,
 }
 
 impl Watchdog {
-    /// How long the disk has had the oldest write. The time for which the journal was starved does not count.
+    /// The age of the oldest pending write, excluding time that the journal spent waiting for resources.
     fn sync_age(&mut self, now: Instant, queued_for: Option<Duration>, starved: bool) -> Option<Duration> {
         if starved {
             self.starved_at = Some(now);
@@ -92,68 +91,53 @@ impl Watchdog {
 
 /// Moves leadership from a node that is short of space.
 #[derive(Debug, Default)]
-struct Room {
+struct SpaceHandover {
     tried: Option<Instant>,
 }
 
-impl Room {
-    /// Hands leadership to a voter that has room, if there is one: not again and again if that does not work.
+impl SpaceHandover {
+    /// Transfers leadership to a voter with enough space, if there is one. Attempts are rate-limited.
     fn move_leadership(&mut self, core: &Core, election: Duration) {
         if self.tried.is_some_and(|tried| tried.elapsed() < election * STOP_AFTER) {
             return;
         }
-        let Some(to) = core.successor_with_room() else { return };
+        let Some(to) = core.successor_with_space() else { return };
         tracing::warn!(
             "this node is short of space, files or memory, and another voter is not: it hands leadership over"
         );
         self.tried = Some(Instant::now());
-        hand_over(core, to, election);
+        tokio::spawn(core.clone().try_transfer(to));
     }
-}
-
-fn hand_over(core: &Core, to: u64, election: Duration) {
-    let core = core.clone();
-    tokio::spawn(async move {
-        if let Err(error) = core.transfer(to, election).await {
-            tracing::warn!(error, "leadership did not move");
-        }
-    });
 }
 
 /// Runs until the core stops.
 pub(crate) async fn run(engine: Engine, core: Core) {
     let election = core.config.election_timeout.end;
-    let (mut watchdog, mut room) = (Watchdog::default(), Room::default());
+    let (mut watchdog, mut space_handover) = (Watchdog::default(), SpaceHandover::default());
     let mut tick = tokio::time::interval((election / 10).max(Duration::from_millis(5)));
-    loop {
-        tokio::select! {
-            _ = tick.tick() => {}
-            () = core.stopped() => return,
-        }
+    while core.runs_after(tick.tick()).await {
         let status = engine.status();
         core.peers.spaces.set_own(status.space);
         if let Some(why) = status.failed {
-            give_up(&core, election, &why).await;
+            give_up(&core, &why).await;
             return;
         }
         let leads = core.leads_a_quorum();
         if leads && (status.starved || status.space.level != SpaceLevel::Normal) {
-            room.move_leadership(&core, election);
+            space_handover.move_leadership(&core, election);
         }
         let pending = watchdog.sync_age(Instant::now(), status.pending_sync_age, status.starved);
         match watchdog.step(Instant::now(), pending, leads, election) {
             Step::Nothing => {}
             Step::Recovered => {
-                tracing::warn!("the disk answers again");
-                core.refuse.store(false, Ordering::Release);
-                core.doubt.notify_one();
+                tracing::warn!("the disk has recovered");
+                core.refuse_proposals(false);
             }
             Step::HandOver => {
                 tracing::error!("a sync hangs: this node takes no proposals and hands leadership over");
-                core.refuse.store(true, Ordering::Release);
-                core.doubt.notify_one();
+                core.refuse_proposals(true);
                 if let Some(to) = core.successor() {
-                    hand_over(&core, to, election);
+                    tokio::spawn(core.clone().try_transfer(to));
                 }
             }
             Step::Stop => {
@@ -164,15 +148,13 @@ pub(crate) async fn run(engine: Engine, core: Core) {
     }
 }
 
-async fn give_up(core: &Core, election: Duration, why: &str) {
+async fn give_up(core: &Core, why: &str) {
     tracing::error!(why, "storage has failed: this node stops its part in the consensus");
-    core.refuse.store(true, Ordering::Release);
-    core.doubt.notify_one();
+    core.refuse_proposals(true);
     if core.leads_a_quorum()
         && let Some(to) = core.successor()
-        && let Err(error) = core.transfer(to, election).await
     {
-        tracing::warn!(error, "leadership did not move");
+        core.clone().try_transfer(to).await;
     }
     core.shutdown(&format!("storage has failed: {why}. Local reads only, until the node has started again")).await;
 }
@@ -189,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_sync_is_nothing_and_a_long_one_moves_leadership_then_stops() {
+    fn a_long_sync_transfers_leadership_and_then_stops_the_node() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
         assert_eq!(dog.step(start, None, true, ELECTION), Step::Nothing);
         assert_eq!(dog.step(start, pending(499), true, ELECTION), Step::Nothing);
@@ -200,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_recovers_is_let_on_and_a_follower_is_left_alone() {
+    fn a_recovered_leader_resumes_and_a_follower_is_unaffected() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
         assert_eq!(dog.step(start, pending(900), false, ELECTION), Step::Nothing);
         assert_eq!(dog.step(start, pending(900), true, ELECTION), Step::HandOver);
@@ -217,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_never_comes_back_is_given_up_whoever_leads() {
+    fn a_disk_that_never_recovers_stops_the_node_in_any_role() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
         assert_eq!(dog.step(start, pending(15_000), false, ELECTION), Step::Nothing);
         assert_eq!(dog.step(start, pending(15_001), false, ELECTION), Step::Stop);
     }
 
     #[test]
-    fn a_node_that_moved_leadership_is_let_on_only_when_its_disk_is() {
+    fn a_former_leader_accepts_proposals_only_after_its_disk_recovers() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
         assert_eq!(dog.step(start, pending(900), true, ELECTION), Step::HandOver);
         assert_eq!(dog.step(start + ELECTION * 3, pending(2400), false, ELECTION), Step::Nothing);

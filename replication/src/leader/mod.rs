@@ -1,3 +1,11 @@
+//! Transaction processing on the leader. It uses Raft only through [`crate::consensus::Consensus`].
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`merger`] | merges queued transactions into batches, proposes them and answers the clients |
+//! | [`execute`] | validates one transaction and runs it on a batch |
+//! | [`sessions`] | ensures that a retried transaction is applied at most once |
+
 pub mod execute;
 pub mod merger;
 pub mod sessions;

@@ -1,39 +1,45 @@
-//! Transactions that arrive at a node which does not lead: sent on to the leader, named with its term.
+//! Forwards transactions from a follower to the leader.
 //!
-//! The leader runs a forwarded transaction in the named term only, so a copy that is delayed somewhere is refused by
-//! every later leader. (A node that holds a transaction *before* it forwards it, because it is frozen, names the term that it
-//! knows when it goes on. What that leads to is no matter of forwarding: see `sessions`.) What the sender makes of an error:
+//! A forwarded transaction names the leader's term and runs only in that term, so later leaders reject a delayed copy.
+//! A node that stalls *before* forwarding names the term that it knows when it resumes; `sessions` covers that case.
 //!
 //! | error | outcome |
 //! | --- | --- |
-//! | the leader answered with an outcome | that |
-//! | no connection could be made: nothing was sent | not committed, retryable |
-//! | anything else: reset, time-out, an answer that is not understood | unknown |
+//! | the leader responded with an outcome | that outcome |
+//! | connecting failed, so nothing was sent | not committed, retryable |
+//! | anything else: reset, timeout, unrecognised response | unknown |
+//!
+//! A stalled or partitioned leader would hold a forwarded transaction until its timeout. Once a later term has a
+//! leader, the old one can commit nothing more. The sender therefore reports *unknown* early, so that the client can
+//! turn to the new leader.
 
 use std::error::Error;
 use std::time::Duration;
 
 use calamus_engine::ids::{ClusterId, RaftId, Term};
+use calamus_proto::ERROR_DETAIL_METADATA;
+use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_client::RaftClient;
-use calamus_proto::raft::v1::{Envelope, ForwardRequest};
 use calamus_proto::v1::{ErrorDetail, TxnRequest, TxnResponse};
-use calamus_proto::{ERROR_DETAIL_METADATA, MAX_MESSAGE_BYTES};
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Status};
 
-use crate::consensus::LeaderInfo;
+use crate::consensus::{LeaderInfo, Leadership};
 use crate::error::{Outcome, TxnError, reason};
 use crate::leader::merger::Merger;
-use crate::raft::reach::Reach;
+use crate::options::Reach;
+use crate::raft::peers;
+use crate::types;
 
-/// HTTP/2 windows, in bytes: a transaction of 16 MiB must not wait for window updates all the way.
+/// HTTP/2 window size, in bytes. It keeps a 16 MiB transaction from waiting for many window updates.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// Sends transactions to the leader, over one connection of its own: megabytes of frames do not stand before them.
+/// Sends transactions to the leader over a dedicated connection, so that they do not queue after frames.
 pub struct Forwarding {
     cluster: ClusterId,
     this: RaftId,
@@ -44,7 +50,7 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
-    /// Makes no connection yet.
+    /// Creates the forwarder. It connects on first use.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -61,42 +67,33 @@ impl Forwarding {
         self.send(leader, txn, false).await
     }
 
-    /// The same for a transaction of this node itself, which may name the trees of the system.
+    /// Like [`Self::forward`], for an internal transaction that may access system trees.
     pub async fn forward_system(&self, leader: &LeaderInfo, txn: TxnRequest) -> Result<TxnResponse, TxnError> {
         self.send(leader, txn, true).await
     }
 
-    async fn send(&self, leader: &LeaderInfo, txn: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
+    pub(super) async fn send(
+        &self,
+        leader: &LeaderInfo,
+        txn: TxnRequest,
+        system: bool,
+    ) -> Result<TxnResponse, TxnError> {
         let wait = match txn.timeout_ms {
             0 => self.default_timeout,
             millis => Duration::from_millis(millis.into()),
         };
         let mut client = self.client(leader)?;
-        let request = ForwardRequest {
-            envelope: Some(Envelope {
-                cluster_id: self.cluster.0.to_be_bytes().to_vec().into(),
-                from: self.this.0,
-                to: leader.raft_id.0,
-            }),
-            term: leader.term.0,
-            txn: Some(txn),
-            system,
+        let envelope = Some(types::envelope(self.cluster, self.this, leader.raft_id));
+        let request = ForwardRequest { envelope, term: leader.term.0, txn: Some(txn), system };
+        let Ok(result) = timeout(wait, client.forward(request)).await else {
+            let (LeaderInfo { name, address, .. }, millis) = (leader, wait.as_millis());
+            let text = format!(
+                "the leader {name} at {address} has not answered within {millis} ms; the transaction may still be \
+                 committed: read to find out"
+            );
+            return Err(TxnError::unknown(reason::TIMEOUT, text).with_leader(Some(leader)));
         };
-        match timeout(wait, client.forward(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(from_status(&status, leader)),
-            Err(_) => Err(TxnError::unknown(
-                reason::TIMEOUT,
-                format!(
-                    "the leader {} at {} has not answered within {} ms; the transaction may still be committed: read to \
-                     find out",
-                    leader.name,
-                    leader.address,
-                    wait.as_millis()
-                ),
-            )
-            .with_leader(Some(leader))),
-        }
+        result.map(tonic::Response::into_inner).map_err(|status| from_status(&status, leader))
     }
 
     fn client(&self, leader: &LeaderInfo) -> Result<RaftClient<Channel>, TxnError> {
@@ -107,21 +104,12 @@ impl Forwarding {
         {
             return Ok(client.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{wanted}")).map_err(|error| {
-            TxnError::not_committed(
-                reason::UNREACHABLE,
-                format!("the address {:?} of the leader {} is not usable: {error}", leader.address, leader.name),
-            )
+        let endpoint = peers::endpoint(wanted, self.connect_limit).map_err(|error| {
+            let text = format!("the address {:?} of the leader {} is not usable: {error}", leader.address, leader.name);
+            TxnError::not_committed(reason::UNREACHABLE, text)
         })?;
-        let channel = endpoint
-            .connect_timeout(self.connect_limit)
-            .tcp_nodelay(true)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES)
-            .connect_lazy();
-        let client = RaftClient::new(channel)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+        let client = peers::client_on(endpoint.connect_lazy());
         *connection = Some((wanted.to_owned(), client.clone()));
         Ok(client)
     }
@@ -132,12 +120,10 @@ pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnRespon
     let Some(txn) = request.txn else {
         return Err(to_status(&TxnError::invalid(reason::BAD_OPERATION, "the forwarded message holds no transaction")));
     };
-    let term = Some(Term(request.term));
-    let answer = if request.system { merger.submit_system(txn, term).await } else { merger.submit(txn, term).await };
-    answer.map_err(|error| to_status(&error))
+    merger.submit_as(txn, Some(Term(request.term)), request.system).await.map_err(|error| to_status(&error))
 }
 
-/// An error as it travels between nodes. The code is for people who look at the wire; only the detail counts.
+/// Encodes an error for the forwarding node, which reads only the detail. The status code is a debugging aid.
 fn to_status(error: &TxnError) -> Status {
     let code = match error.outcome {
         Outcome::NotCommitted => Code::FailedPrecondition,
@@ -149,7 +135,7 @@ fn to_status(error: &TxnError) -> Status {
     Status::with_metadata(code, error.message.clone(), metadata)
 }
 
-/// What a status from the leader, or of the way to it, means for the transaction.
+/// Maps a status from the leader or the transport to the transaction's outcome.
 fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
     let detail = status
         .metadata()
@@ -159,41 +145,67 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
     if let Some(detail) = detail {
         return TxnError::from_detail(detail);
     }
+    let (LeaderInfo { name, address, .. }, code, why) = (leader, status.code(), status.message());
     if never_sent(status) {
-        return TxnError::not_committed(
-            reason::UNREACHABLE,
-            format!(
-                "the leader {} at {} cannot be reached: {}; nothing was sent to it, send the transaction again",
-                leader.name,
-                leader.address,
-                status.message()
-            ),
-        )
-        .with_leader(Some(leader));
+        let text = format!(
+            "the leader {name} at {address} cannot be reached: {why}; nothing was sent to it, send the transaction again"
+        );
+        return TxnError::not_committed(reason::UNREACHABLE, text).with_leader(Some(leader));
     }
-    TxnError::unknown(
-        reason::LEADER_LOST,
-        format!(
-            "the leader {} at {} was lost before it answered ({}: {}); the transaction may be committed: read to find out",
-            leader.name,
-            leader.address,
-            status.code(),
-            status.message()
-        ),
-    )
-    .with_leader(Some(leader))
+    let text = format!(
+        "the leader {name} at {address} was lost before it answered ({code}: {why}); the transaction may be committed: \
+         read to find out"
+    );
+    TxnError::unknown(reason::LEADER_LOST, text).with_leader(Some(leader))
 }
 
-/// Whether the request never left this node: there was no connection to send it on.
+/// Whether connecting failed, which proves that the request was never sent.
 fn never_sent(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        source = error.source();
+    std::iter::successors(status.source(), |&error| error.source()).any(|error| error.is::<ConnectError>())
+}
+
+/// How long to keep waiting for the old leader, which has usually responded if it transferred leadership. This is
+/// several round trips in a data centre.
+const GRACE: Duration = Duration::from_millis(20);
+
+/// The term of the known leader, which may be this node.
+fn led(leadership: &Leadership) -> Option<Term> {
+    match leadership {
+        Leadership::Leading { term } => Some(*term),
+        Leadership::Following { leader, .. } => leader.as_ref().map(|leader| leader.term),
+        Leadership::Stopped { .. } => None,
     }
-    false
+}
+
+/// Waits for `answer` from `leader`, unless a later term gets a leader first.
+///
+/// # Errors
+/// The error of `answer`, or *unknown* if the leader was superseded.
+pub(crate) async fn unless_superseded<T>(
+    mut leadership: watch::Receiver<Leadership>,
+    leader: &LeaderInfo,
+    answer: impl Future<Output = Result<T, TxnError>>,
+) -> Result<T, TxnError> {
+    let superseded = async {
+        let later = |now: &Leadership| led(now).is_some_and(|term| term > leader.term);
+        if leadership.wait_for(later).await.is_err() {
+            // The node is shutting down. Let `answer` decide the outcome.
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(GRACE).await;
+    };
+    tokio::select! {
+        biased;
+        answer = answer => answer,
+        () = superseded => Err(TxnError::unknown(
+            reason::LEADER_LOST,
+            format!(
+                "{} at {} was asked as the leader of term {}, has not answered, and another node leads now; the transaction may be \
+                 committed: read to find out",
+                leader.name, leader.address, leader.term
+            ),
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -213,11 +225,11 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_survive_the_way_back() {
+    fn outcomes_survive_the_round_trip() {
         let leader = leader("127.0.0.1:1".to_owned());
         for error in [
             TxnError::invalid(reason::KEY_TOO_LONG, "the key is too long"),
-            TxnError::not_committed(reason::NOT_LEADER, "not I").with_leader(Some(&leader)),
+            TxnError::not_committed(reason::NOT_LEADER, "not the leader").with_leader(Some(&leader)),
             TxnError::unknown(reason::TIMEOUT, "late"),
         ] {
             assert_eq!(from_status(&to_status(&error), &leader), error);
@@ -250,7 +262,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // The connection is made; it breaks without an answer, after something of it has been read.
+            // Read part of the request, then close the connection without a response.
             let mut bytes = [0; 64];
             stream.read_exact(&mut bytes).await.unwrap();
         });
@@ -266,5 +278,53 @@ mod tests {
         let request = TxnRequest { timeout_ms: 30, ..TxnRequest::default() };
         let error = forwarding().forward(&leader(address), request).await.unwrap_err();
         assert_eq!((error.outcome, error.reason), (Outcome::Unknown, reason::TIMEOUT), "{error}");
+    }
+
+    fn leader_of_term(term: u64) -> LeaderInfo {
+        let (name, address) = ("n2".to_owned(), "127.0.0.1:1".to_owned());
+        LeaderInfo { raft_id: RaftId(2), name, address, term: Term(term) }
+    }
+
+    fn following(term: u64, leader: Option<LeaderInfo>) -> Leadership {
+        Leadership::Following { term: Term(term), leader }
+    }
+
+    #[tokio::test]
+    async fn a_leader_that_has_a_successor_is_not_waited_for() {
+        let (changes, seen) = watch::channel(following(7, Some(leader_of_term(7))));
+        let old = leader_of_term(7);
+        let waiting = unless_superseded(seen, &old, std::future::pending::<Result<(), TxnError>>());
+        let elect = async {
+            // An election that has no winner yet does not end the wait.
+            changes.send_replace(following(8, None));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            changes.send_replace(following(8, Some(leader_of_term(8))));
+            changes
+        };
+        let (result, _changes) = tokio::join!(waiting, elect);
+        let error = result.expect_err("the old leader never responds");
+        assert_eq!((error.outcome, error.reason), (Outcome::Unknown, reason::LEADER_LOST), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_response_within_the_grace_period_is_accepted() {
+        let (changes, seen) = watch::channel(Leadership::Leading { term: Term(9) });
+        let answer = async {
+            tokio::time::sleep(GRACE / 2).await;
+            Ok(5)
+        };
+        assert_eq!(unless_superseded(seen, &leader_of_term(7), answer).await, Ok(5));
+        drop(changes);
+    }
+
+    #[tokio::test]
+    async fn shutdown_does_not_cut_the_wait_short() {
+        let (changes, seen) = watch::channel(following(7, Some(leader_of_term(7))));
+        drop(changes);
+        let answer = async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            Ok(5)
+        };
+        assert_eq!(unless_superseded(seen, &leader_of_term(7), answer).await, Ok(5));
     }
 }

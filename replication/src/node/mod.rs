@@ -1,17 +1,18 @@
-//! A node as the server sees it: the part in the consensus, the merger, the reads and the forwarding, in one handle.
+//! [`Node`]: one handle for the consensus, its background tasks, the merger, reads and forwarding.
 //!
-//! Stopped in this order: admission ends and what is in flight gets its outcome (for a while); leadership is handed
-//! over, if wished; the merger ends; the consensus ends; a last checkpoint; the engine is closed. Whoever waits past one
-//! of these is told *unknown* or *not committed* by the part that ended. A merger that ends unasked stops the consensus
-//! too.
+//! The core starts first and reloads the vote, log and membership from the engine. The background tasks and the merger
+//! follow. Each background task ends when the core stops.
+//!
+//! Shutdown proceeds in this order:
+//! 1. Admission stops, and transactions in flight get a short time to finish.
+//! 2. If requested, leadership is transferred, while the log can still be served.
+//! 3. The merger stops, then the consensus. Waiting clients get *unknown* or *not committed*.
+//! 4. The engine writes a final checkpoint and closes. Nothing is appended after that checkpoint.
 
 pub mod forward;
-pub mod frames;
 pub mod reads;
-pub mod replica;
 pub mod service;
-pub(crate) mod status;
-pub(crate) mod succession;
+mod status;
 
 #[cfg(test)]
 mod reads_test;
@@ -19,8 +20,9 @@ mod reads_test;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use calamus_engine::ids::RaftId;
+use calamus_engine::ids::{RaftId, Term};
 use calamus_engine::{Engine, ReadTxn};
+use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
 use calamus_proto::v1::operation::Kind;
@@ -29,115 +31,165 @@ use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{
     AddRequest, AddResponse, ChangeResponse, CloseSessionRequest, CloseSessionResponse, Consistency, FreezeResponse,
-    Member, NodeStatus, ObserveRequest, OpenSessionRequest, OpenSessionResponse, Operation, Position, PromoteRequest,
-    ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest, ResolveRequest, ResolveResponse, SeenTxn,
-    SessionOperation, SessionResult, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
+    Member, NodeStatus, ObserveRequest, OpenSessionRequest, OpenSessionResponse, Operation, PromoteRequest, ReadPoint,
+    RemoveRequest, RemoveResponse, ReplaceRequest, ResolveRequest, ResolveResponse, SeenTxn, SessionOperation,
+    SessionResult, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
 };
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tonic::Status;
 
-use self::forward::Forwarding;
-use self::reads::{Reads, at_least};
-use self::replica::Replica;
-use self::service::RaftService;
-use self::succession::unless_succeeded;
+use self::forward::{Forwarding, unless_superseded};
+use self::reads::Reads;
+use self::service::{Forwarder, RaftService};
+use crate::cluster::introduce::introduce;
 use crate::cluster::seeding::SeedFrom;
-use crate::consensus::{Consensus, LeaderInfo, Leadership};
-use crate::error::{TxnError, reason};
-use crate::leader::merger::{Merger, MergerStats};
-use crate::node_error::NodeError;
+use crate::cluster::seeding::pace::Pace;
+use crate::cluster::seeding::state::Seeding;
+use crate::cluster::{discovery, failover, leadership, membership, repair, trimming, watchdog};
+use crate::consensus::{Consensus, Leadership};
+use crate::error::{NodeError, TxnError, reason};
+use crate::leader::merger::{Merger, MergerStats, consensus_stopped};
 use crate::options::NodeConfig;
+use crate::raft::core::Core;
 use crate::types::NodeInfo;
 
-/// How long transactions that were admitted may run on when the node stops.
+/// How long shutdown waits for admitted transactions.
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// A running node. Clones share it.
 #[derive(Clone)]
 pub struct Node {
-    inner: Arc<Inner>,
+    inner: Arc<NodeParts>,
 }
 
-struct Inner {
+struct NodeParts {
     name: String,
-    replica: Replica,
+    engine: Engine,
+    core: Core,
     merger: Arc<Merger>,
     reads: Reads,
     forwarding: Forwarding,
-    config: NodeConfig,
+    seeding: Arc<Seeding>,
+    seed_pace: Arc<Pace>,
+    tasks: Mutex<JoinSet<()>>,
 }
 
 impl Node {
-    /// Starts a node on an open engine. It takes part as soon as its service is reachable.
+    /// Starts a node on an open engine. The node participates as soon as its service is reachable.
     ///
     /// # Errors
-    /// When the options contradict each other, or the log cannot be read.
+    /// If the options are inconsistent or the log cannot be read. [`NodeError::RolledBack`] if a peer knows that the
+    /// directory was rolled back.
     pub async fn start(engine: Engine, config: NodeConfig) -> Result<Self, NodeError> {
+        let config = NodeConfig { reach: config.reach.clone().with_members_at(config.members_at.clone()), ..config };
         let identity = engine.identity();
-        // Opening the engine has applied all that its journal knows to be committed.
+        // Opening the engine has applied every entry that the journal records as committed.
         let known_committed = engine.applied().log_id;
-        let replica = Replica::start(engine.clone(), config.clone()).await?;
-        let consensus: Arc<dyn Consensus> = Arc::new(replica.clone());
+        let (publisher, leadership) = watch::channel(Leadership::Following { term: Term(0), leader: None });
+        let core = Core::start(&engine, config.clone(), leadership).await.map_err(NodeError::Stopped)?;
+        // The service is not mounted and elections are off, so no vote or acknowledgement can race with this check.
+        let members = core.effective_membership().await.map_err(NodeError::Stopped)?;
+        if let Some(why) = introduce(&engine, &core.peers, members.membership()).await {
+            core.shutdown("its directory was put back to an earlier state").await;
+            return Err(NodeError::RolledBack(why));
+        }
+        core.raft.runtime_config().elect(true);
+
+        let mut tasks = JoinSet::new();
+        tasks.spawn(leadership::run(core.clone(), publisher));
+        tasks.spawn(trimming::run(engine.clone(), core.clone()));
+        tasks.spawn(membership::promote_learners(core.clone()));
+        tasks.spawn(membership::removal::watch(core.clone()));
+        tasks.spawn(watchdog::run(engine.clone(), core.clone()));
+        tasks.spawn(leadership::silence_without_quorum(core.clone()));
+        tasks.spawn(failover::run(core.clone()));
+        tasks.spawn(discovery::run(core.clone()));
+        tasks.spawn(repair::run(engine.clone(), core.clone()));
+
+        let consensus: Arc<dyn Consensus> = Arc::new(core.clone());
         let merger = Arc::new(Merger::start(engine.clone(), Arc::clone(&consensus), config.merger.clone()));
-        tokio::spawn(stop_with_the_merger(merger.ended(), replica.clone()));
-        let reads = Reads::start(engine, consensus, known_committed);
-        let timeout = config.merger.default_timeout;
-        let reach = config.reach.clone();
+        tokio::spawn(stop_with_the_merger(merger.ended(), core.clone()));
+        let reads = Reads::start(engine.clone(), consensus, known_committed);
+        let (timeout, reach) = (config.merger.default_timeout, config.reach);
         let forwarding = Forwarding::new(identity.cluster_id, identity.raft_id, config.connect_limit, timeout, reach);
-        // Weak: the merger's task holds the consensus, which holds this.
-        let weak = Arc::downgrade(&merger);
-        replica.set_forwarder(Arc::new(move |request| serve_forwarded(weak.clone(), request).boxed()));
-        let inner = Inner { name: identity.name, replica, merger, reads, forwarding, config };
-        Ok(Self { inner: Arc::new(inner) })
+        let (seeding, seed_pace) = (Arc::default(), Arc::new(Pace::new(config.seed_bytes_per_second)));
+        let (name, tasks) = (identity.name, Mutex::new(tasks));
+        let parts = NodeParts { name, engine, core, merger, reads, forwarding, seeding, seed_pace, tasks };
+        Ok(Self { inner: Arc::new(parts) })
     }
 
-    /// The service that the other nodes speak with; the server mounts it.
+    /// The gRPC service for the other nodes. The server mounts it.
     #[must_use]
     pub fn raft_server(&self) -> RaftServer<RaftService> {
-        self.inner.replica.service()
+        // Weak, so that a mounted service does not keep the merger running after the node is dropped.
+        let merger = Arc::downgrade(&self.inner.merger);
+        self.raft_server_with(Arc::new(move |request| serve_forwarded(merger.clone(), request).boxed()))
     }
 
-    /// Makes this node the only voter of a new cluster; nothing is done if it was one already.
+    pub(crate) fn raft_server_with(&self, forwarder: Forwarder) -> RaftServer<RaftService> {
+        let (engine, core) = (self.engine().clone(), self.core().clone());
+        let (seeding, seed_pace) = (Arc::clone(&self.inner.seeding), Arc::clone(&self.inner.seed_pace));
+        RaftServer::new(RaftService { engine, core, forwarder, seeding, seed_pace })
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    /// Makes this node the only voter of a new cluster. The call is idempotent, so it can be repeated after a crash.
     ///
     /// # Errors
-    /// When its log is not empty, and not that of a cluster in which this node votes.
+    /// If the log is not empty and this node is not a voter in it.
     pub async fn bootstrap(&self) -> Result<(), NodeError> {
-        self.inner.replica.bootstrap().await
+        let identity = self.engine().identity();
+        let info = NodeInfo { name: identity.name, address: identity.advertise, ..NodeInfo::default() };
+        let Err(error) = self.core().initialize(&membership::of_one(identity.raft_id, info)).await else {
+            return Ok(());
+        };
+        // The core has responded, so its metrics reflect its log.
+        if self.core().membership().voter_ids().any(|voter| voter == identity.raft_id.0) {
+            return Ok(());
+        }
+        Err(NodeError::Refused(format!("only a node with an empty log can begin a cluster: {error}")))
     }
 
-    /// Runs a transaction: here if this node leads, else on the leader.
+    /// Runs a transaction on the leader, forwarding it if necessary.
     ///
     /// # Errors
     /// Not committed, or unknown: see [`TxnError`].
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, TxnError> {
-        match self.leader_for_txn().await? {
-            None => self.inner.merger.submit(request, None).await,
-            Some(leader) => {
-                let answer = self.inner.forwarding.forward(&leader, request);
-                unless_succeeded(self.leadership(), &leader, answer).await
-            }
-        }
+        self.run_on_leader(request, false).await
     }
 
-    /// As [`Self::txn`], for what the nodes agree on among each other: it may name the trees of the system.
+    /// Like [`Self::txn`], for internal transactions that may access system trees.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Self::txn`].
     pub async fn system_txn(&self, request: TxnRequest) -> Result<TxnResponse, TxnError> {
-        match self.leader_for_txn().await? {
-            None => self.inner.merger.submit_system(request, None).await,
-            Some(leader) => {
-                let answer = self.inner.forwarding.forward_system(&leader, request);
-                unless_succeeded(self.leadership(), &leader, answer).await
+        self.run_on_leader(request, true).await
+    }
+
+    /// Submits a transaction to the local merger if this node leads, and forwards it to the leader otherwise.
+    async fn run_on_leader(&self, request: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
+        match self.wait_for_leader().await {
+            Leadership::Leading { .. } => self.inner.merger.submit_as(request, None, system).await,
+            Leadership::Following { leader: Some(leader), .. } => {
+                let answer = self.inner.forwarding.send(&leader, request, system);
+                unless_superseded(self.leadership(), &leader, answer).await
             }
+            Leadership::Following { leader: None, .. } => Err(TxnError::not_committed(
+                reason::NO_LEADER,
+                "no leader is known: perhaps a quorum of the nodes is missing; nothing was changed, send it again",
+            )),
+            Leadership::Stopped { why } => Err(consensus_stopped(&why)),
         }
     }
 
-    /// Opens a session that lives so many milliseconds without being used; 0: the default.
+    /// Opens a session. It expires after `ttl_ms` without use; 0 selects the default.
     ///
     /// # Errors
-    /// As [`Self::txn`]. After an unknown outcome there may be a session that nobody knows; it expires.
+    /// See [`Self::txn`]. An unknown outcome may leave an orphaned session, which expires.
     pub async fn open_session(&self, request: OpenSessionRequest) -> Result<OpenSessionResponse, TxnError> {
         match self.session_txn(SessionKind::Open(request)).await? {
             SessionResultKind::Open(opened) => Ok(opened),
@@ -159,7 +211,7 @@ impl Node {
     /// Makes the outcome of a session's transaction final.
     ///
     /// # Errors
-    /// As [`Self::txn`]; of *not committed* here nothing follows for the transaction.
+    /// See [`Self::txn`]. The outcome refers to this call, not to the transaction being resolved.
     pub async fn resolve(&self, request: ResolveRequest) -> Result<ResolveResponse, TxnError> {
         match self.session_txn(SessionKind::Resolve(request)).await? {
             SessionResultKind::Resolve(resolved) => Ok(resolved),
@@ -177,73 +229,56 @@ impl Node {
         }
     }
 
-    /// Where the operator has said that other members are.
+    /// The additional member addresses that the operator has configured.
     #[must_use]
     pub fn members_at(&self) -> &[String] {
-        &self.inner.config.members_at
+        &self.core().config.reach.members_at
     }
 
-    /// Who runs transactions: another node, or `None` for this one.
-    async fn leader_for_txn(&self) -> Result<Option<LeaderInfo>, TxnError> {
-        match self.some_leader().await {
-            Leadership::Leading { .. } => Ok(None),
-            Leadership::Following { leader: Some(leader), .. } => Ok(Some(leader)),
-            Leadership::Following { leader: None, .. } => Err(TxnError::not_committed(
-                reason::NO_LEADER,
-                "no leader is known: perhaps a quorum of the nodes is missing; nothing was changed, send it again",
-            )),
-            Leadership::Stopped { why } => Err(TxnError::not_committed(
-                reason::STOPPING,
-                format!("the consensus has stopped on this node: {why}; nothing was changed, send it to another node"),
-            )),
-        }
-    }
-
-    /// Who leads; waits about an election's time for somebody to.
-    async fn some_leader(&self) -> Leadership {
+    /// Returns the leadership state, after waiting up to two election timeouts for a leader.
+    async fn wait_for_leader(&self) -> Leadership {
         let mut leadership = self.leadership();
         let known = leadership.wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. }));
-        let limit = self.inner.config.election_timeout.end * 2;
+        let limit = self.core().config.election_timeout.end * 2;
         if let Ok(Ok(known)) = tokio::time::timeout(limit, known).await {
             return known.clone();
         }
         leadership.borrow().clone()
     }
 
-    /// A snapshot to read from. It must not be held longer than needed.
+    /// Opens a snapshot. Drop it as soon as possible.
     ///
     /// # Errors
-    /// When there is no read point in time, or this node has not caught up with what it knew before it stopped.
+    /// If no read index is confirmed in time, or the node is still recovering after a restart.
     pub async fn read(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {
         self.read_at_least(consistency, SeenTxn::default()).await
     }
 
-    /// A snapshot to read from that is not older than a transaction which the reader knows of: see
-    /// [`crate::node::reads::at_least`]. It must not be held longer than needed.
+    /// Opens a snapshot that includes the transaction `seen`; see [`reads`]. Drop it as soon as possible.
     ///
     /// # Errors
-    /// As [`Self::read`]; when this node has not applied it in time, or it is not one of this database.
+    /// As for [`Self::read`]. Also if `seen` is not applied in time or does not belong to this database.
     pub async fn read_at_least(
         &self,
         consistency: Consistency,
         seen: SeenTxn,
     ) -> Result<(ReadTxn, ReadPoint), TxnError> {
         if consistency == Consistency::Local {
-            let applied = self.inner.replica.core().applied.subscribe();
-            at_least::wait(self.engine(), applied, seen, self.inner.config.read_patience).await?;
+            let applied = self.core().applied.subscribe();
+            reads::wait_for_txn(self.engine(), applied, seen, self.core().config.read_patience).await?;
         }
         let (txn, point) = self.snapshot(consistency).await?;
-        at_least::check(seen, &point)?;
+        reads::check_read_point(seen, &point)?;
         Ok((txn, point))
     }
 
     async fn snapshot(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {
         let (txn, age) = match consistency {
             Consistency::Linearizable => {
-                (self.inner.reads.linearizable(self.inner.config.read_patience).await?, Duration::ZERO)
+                (self.inner.reads.linearizable(self.core().config.read_patience).await?, Duration::ZERO)
             }
             Consistency::Local => {
-                // The age first: the snapshot is not older than it says.
+                // Read the age first, so that the snapshot is never older than reported.
                 let age = self.age();
                 (self.inner.reads.local()?, age)
             }
@@ -252,7 +287,7 @@ impl Node {
         Ok((txn, point))
     }
 
-    /// How far this node is, and how old that may be, as a local read would say.
+    /// The read point that a local read would report now.
     #[must_use]
     pub fn local_point(&self) -> ReadPoint {
         let age = self.age();
@@ -260,7 +295,7 @@ impl Node {
     }
 
     fn age(&self) -> Duration {
-        self.inner.replica.core().age().unwrap_or(Duration::MAX)
+        self.core().age().unwrap_or(Duration::MAX)
     }
 
     fn point(&self, txn_id: u64, age: Duration) -> ReadPoint {
@@ -268,12 +303,13 @@ impl Node {
         ReadPoint { txn_id, age_micros, node: self.inner.name.clone(), timeline: self.engine().timeline().0 }
     }
 
-    /// Makes a node known. The same request again changes nothing and says how far it is.
+    /// Adds a node to the cluster. The call is idempotent.
     ///
     /// # Errors
     /// When this node does not lead, or the request contradicts the membership.
     pub async fn add(&self, request: AddRequest) -> Result<AddResponse, NodeError> {
-        let members = self.inner.replica.add(&request).await?;
+        membership::add(self.core(), &request).await?;
+        let members = self.members();
         Ok(AddResponse {
             cluster_id: self.engine().identity().cluster_id.to_string(),
             database_id: self.engine().database_id().to_string(),
@@ -281,102 +317,117 @@ impl Node {
         })
     }
 
-    /// Takes a node out of the cluster.
+    /// Removes a node from the cluster.
     ///
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
     pub async fn remove(&self, request: RemoveRequest) -> Result<RemoveResponse, NodeError> {
-        Ok(RemoveResponse { members: self.inner.replica.remove(&request).await? })
+        membership::remove(self.core(), &request).await?;
+        Ok(RemoveResponse { members: self.members() })
     }
 
-    /// Makes a voter of a member that is none, once it has caught up; says how far it is.
+    /// Promotes a member to voter once it has caught up. Returns the progress.
     ///
     /// # Errors
     /// When this node does not lead, or there is no such member.
     pub async fn promote(&self, request: PromoteRequest) -> Result<ChangeResponse, NodeError> {
-        self.inner.replica.promote(&request).await
+        Ok(self.change_response(membership::promote(self.core(), &request).await?))
     }
 
-    /// Makes an observer of a member.
+    /// Demotes a member to observer. If that member is this leader, it transfers leadership instead, and the caller
+    /// must repeat the request on the new leader.
     ///
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
     pub async fn observe(&self, request: ObserveRequest) -> Result<ChangeResponse, NodeError> {
-        self.inner.replica.observe(&request).await
+        let core = self.core();
+        if membership::is_called(core, &request.name) && self.members().iter().filter(|member| member.voter).count() > 1
+        {
+            // A leader that demoted itself would keep leading for a while without being a voter.
+            let to = leadership::transfer(core, "").await?;
+            tracing::info!(to, "leadership was handed over, so that this node can become an observer");
+            return Err(NodeError::NotLeader { leader: core.leader() });
+        }
+        Ok(self.change_response(membership::observe(core, &request).await?))
     }
 
-    /// Puts a node in the place of another; says how far it is.
+    /// Replaces a member with another node. Returns the progress.
     ///
     /// # Errors
-    /// When this node does not lead, or what is asked contradicts the membership or would do harm.
+    /// When this node does not lead, or the request is unsafe or conflicts with the membership.
     pub async fn replace(&self, request: ReplaceRequest) -> Result<ChangeResponse, NodeError> {
-        self.inner.replica.replace(&request).await
+        Ok(self.change_response(membership::replace(self.core(), &request).await?))
     }
 
-    /// Hands leadership to another voter.
+    fn change_response(&self, progress: membership::ChangeProgress) -> ChangeResponse {
+        ChangeResponse { done: progress.done, behind: progress.lag, members: self.members() }
+    }
+
+    /// Transfers leadership to another voter.
     ///
     /// # Errors
-    /// When this node does not lead, or that voter cannot take it now.
+    /// When this node does not lead, or the voter is unresponsive or lags.
     pub async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeError> {
-        Ok(TransferResponse { leader: self.inner.replica.transfer(&request.to).await? })
+        Ok(TransferResponse { leader: leadership::transfer(self.core(), &request.to).await? })
     }
 
-    /// Stops the admission of transactions here and waits for those in flight, or lets it go on.
+    /// Stops admitting transactions and waits for those in flight, or resumes admission.
     pub async fn freeze(&self, frozen: bool) -> FreezeResponse {
         self.inner.merger.freeze(frozen);
-        let limit = self.inner.config.merger.default_timeout;
+        let limit = self.core().config.merger.default_timeout;
         if frozen && tokio::time::timeout(limit, self.inner.merger.drained()).await.is_err() {
-            tracing::warn!("transactions are in flight without an outcome; the node is frozen all the same");
+            tracing::warn!("the node is frozen, but some transactions in flight have no outcome yet");
         }
-        let last = self.engine().log_state().last;
-        FreezeResponse { last_log: last.map(|last| Position { term: last.term.0, index: last.index.0 }) }
+        FreezeResponse { last_log: status::position(self.engine().log_state().last) }
     }
 
-    /// How this node is.
+    /// The status of this node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        NodeStatus { frozen: self.inner.merger.is_frozen(), ..status::of(&self.inner.replica) }
+        status::of(self)
     }
 
-    /// Says what this node is to be seeded from, if it has to be: see [`Replica::seed_from`].
+    /// Sets the preferred source for the current or next seeding, and calls `on_seeded` once that seeding completes.
+    /// The sources that the leader names remain as fallbacks.
     pub fn seed_from(&self, from: SeedFrom, on_seeded: Box<dyn Fn() + Send + Sync>) {
-        self.inner.replica.seed_from(from, on_seeded);
+        self.seeding().prefer(from, on_seeded);
     }
 
-    /// What the merger has counted.
+    /// The merger's counters.
     #[must_use]
     pub fn merger_stats(&self) -> MergerStats {
         self.inner.merger.stats()
     }
 
-    /// This node's part in the consensus, as it changes.
+    /// Subscribes to this node's leadership state.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.inner.replica.leadership()
+        self.core().leadership()
     }
 
-    /// The members as this node knows them.
+    /// The members of the newest membership that this node knows to be committed.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        self.inner.replica.members()
+        membership::committed_members(self.core())
     }
 
-    /// What the membership says of this node, as far as it knows; `None` if it is no member.
+    /// This node's entry in the committed membership; `None` if it is not a member.
     #[must_use]
     pub fn own_entry(&self) -> Option<NodeInfo> {
-        self.inner.replica.own_entry()
+        let metrics = self.core().metrics();
+        metrics.committed_membership_config.membership().get_node(&metrics.id).cloned()
     }
 
-    /// Where this node reaches the node of this name, which advertises that address.
+    /// The address to connect to for node `name`: `advertised`, unless it is overridden.
     #[must_use]
     pub fn address_of<'a>(&'a self, name: &str, advertised: &'a str) -> &'a str {
-        self.inner.config.reach.address(name, advertised)
+        self.core().config.reach.address(name, advertised)
     }
 
-    /// Where this node goes to reach a member now. That is its address, unless it was found elsewhere.
+    /// The current address of a member. A discovered address takes precedence over the membership.
     #[must_use]
     pub fn way_to(&self, member: &Member) -> String {
-        let known = self.inner.replica.core().peers.way_to(RaftId(member.raft_id));
+        let known = self.core().peers.way_to(RaftId(member.raft_id));
         known.unwrap_or_else(|| self.address_of(&member.name, &member.address).to_owned())
     }
 
@@ -385,29 +436,76 @@ impl Node {
     /// # Errors
     /// When that takes longer than `limit`, or the consensus stops.
     pub async fn wait_ready(&self, limit: Duration) -> Result<(), NodeError> {
-        self.inner.replica.wait_ready(limit).await
+        let ready = async {
+            let mut leadership = self.leadership();
+            match leadership.wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. })).await.as_deref()
+            {
+                Ok(Leadership::Leading { .. }) => return Ok(()),
+                Ok(Leadership::Following { .. }) => {}
+                Ok(Leadership::Stopped { why }) => return Err(NodeError::Stopped(why.clone())),
+                Err(_) => return Err(NodeError::Stopped("shut down".to_owned())),
+            }
+            loop {
+                if let Ok(read) = self.core().read_index(None).await
+                    && self.core().wait_applied(read).await.is_ok()
+                {
+                    return Ok(());
+                }
+                if let Leadership::Stopped { why } = &*leadership.borrow() {
+                    return Err(NodeError::Stopped(why.clone()));
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let timeout =
+            |_| NodeError::Timeout { waited: limit, what: "no leader is known, or this node lags".to_owned() };
+        tokio::time::timeout(limit, ready).await.map_err(timeout)?
     }
 
-    /// Whether this node leads, or reaches a leader, that a quorum has answered just now: then a write can be committed. Asks
-    /// them, for the longest election timeout at most.
+    /// Whether a quorum confirms the leader right now, so that a write could commit. Waits at most the maximum election
+    /// timeout.
     pub async fn reaches_quorum(&self) -> bool {
-        self.inner.replica.read_index(None).await.is_ok()
+        self.core().read_index(None).await.is_ok()
     }
 
-    /// Stops the node, see the module. With `hand_over`, another voter leads before this one goes.
+    /// Stops the node in the order that the module describes. With `hand_over`, it transfers leadership first.
     ///
     /// # Errors
-    /// When the last checkpoint fails; everything is stopped all the same.
+    /// If the final checkpoint fails. The node is stopped regardless.
     pub async fn shutdown(&self, hand_over: bool) -> Result<(), NodeError> {
         self.inner.merger.freeze(true);
         if tokio::time::timeout(DRAIN, self.inner.merger.drained()).await.is_err() {
             tracing::warn!("transactions are in flight without an outcome");
         }
         if hand_over {
-            self.inner.replica.hand_over().await;
+            self.hand_over().await;
         }
         self.inner.merger.stop().await;
-        self.inner.replica.shutdown().await
+        self.core().shutdown("shut down").await;
+        // A stopped node must not appear to lead. The leadership task publishes `Stopped` without delay.
+        let mut leadership = self.leadership();
+        let _ = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. })).await;
+        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
+        tasks.shutdown().await;
+        let (partial_seed, engine) = (self.seeding().end(), self.engine().clone());
+        let closing = tokio::task::spawn_blocking(move || {
+            drop(partial_seed);
+            let result = engine.checkpoint();
+            engine.close();
+            result
+        });
+        closing.await.map_err(|panic| NodeError::Stopped(panic.to_string()))??;
+        Ok(())
+    }
+
+    /// If this node leads, stops accepting proposals and tries to transfer leadership.
+    pub(crate) async fn hand_over(&self) {
+        if self.core().is_elected() {
+            self.core().refuse_proposals(true);
+            if let Some(successor) = self.core().successor() {
+                self.core().clone().try_transfer(successor).await;
+            }
+        }
     }
 
     #[cfg(test)]
@@ -415,28 +513,37 @@ impl Node {
         &self.inner.reads
     }
 
-    #[cfg(test)]
-    pub(crate) fn replica(&self) -> &Replica {
-        &self.inner.replica
+    pub(crate) fn core(&self) -> &Core {
+        &self.inner.core
+    }
+
+    pub(crate) fn merger(&self) -> &Merger {
+        &self.inner.merger
+    }
+
+    pub(crate) fn seeding(&self) -> &Seeding {
+        &self.inner.seeding
     }
 
     /// The engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
-        self.inner.replica.engine()
+        &self.inner.engine
     }
 }
 
-/// The answer to an operation on sessions is not of its kind: a defect, or a leader of another version.
+/// The result does not match the session operation, because of a bug or a leader of another version.
 fn not_understood() -> TxnError {
-    TxnError::unknown(reason::OTHER, "the leader's answer about a session is not understood; is it of another version?")
+    TxnError::unknown(reason::OTHER, "unexpected response to a session request; does the leader run another version?")
 }
 
-/// A merger that ended unasked has panicked. A node without one must not lead: it would answer every write with a refusal
-/// while its heartbeats keep the others from electing.
-async fn stop_with_the_merger(ended: impl Future<Output = bool>, replica: Replica) {
+/// Stops the consensus if the merger panics. A leader without a merger would reject every write, while its heartbeats
+/// prevented an election.
+async fn stop_with_the_merger(ended: impl Future<Output = bool>, core: Core) {
     if !ended.await {
-        replica.stop("the merger ended by itself, which is a defect: its panic stands in the log").await;
+        let why = "the merger ended unexpectedly, which is a bug: see its panic in the log";
+        tracing::error!(why, "the consensus stops");
+        core.shutdown(why).await;
     }
 }
 

@@ -18,7 +18,7 @@ async fn commit(consensus: &Arc<TestConsensus>, key: &str) -> LogId {
 }
 
 #[tokio::test]
-async fn one_round_serves_all_who_wait_and_none_who_come_later() {
+async fn a_round_serves_only_readers_that_were_already_waiting() {
     let consensus = TestConsensus::new();
     commit(&consensus, "k").await;
     let reads = Arc::new(Reads::start(consensus.engine.clone(), consensus.clone(), None));
@@ -33,7 +33,7 @@ async fn one_round_serves_all_who_wait_and_none_who_come_later() {
     consensus.let_rounds(1);
     assert_eq!(first.await.unwrap().unwrap(), 1);
     consensus.rounds(2).await;
-    assert!(late.iter().all(|read| !read.is_finished()), "a round begun before them proves nothing to them");
+    assert!(late.iter().all(|read| !read.is_finished()), "an earlier round does not confirm later reads");
     consensus.let_rounds(100);
     for read in late {
         assert_eq!(read.await.unwrap().unwrap(), 1);
@@ -53,13 +53,13 @@ async fn readers_that_gave_up_are_forgotten_while_rounds_hang() {
 }
 
 #[tokio::test]
-async fn a_round_that_hangs_holds_up_only_who_is_in_it() {
+async fn a_hung_round_delays_only_its_own_readers() {
     let consensus = TestConsensus::new();
     let reads = Reads::start(consensus.engine.clone(), consensus.clone(), None);
     consensus.hold_rounds();
     let short = reads.linearizable(Duration::from_millis(1)).await.err().unwrap();
     assert_eq!((short.outcome, short.reason, short.retryable), (Outcome::NotCommitted, reason::TIMEOUT, true));
-    // The first round still runs; the second begins beside it.
+    // The second round begins while the first still runs.
     let second = reads.barrier(LONG);
     tokio::pin!(second);
     tokio::select! {
@@ -71,7 +71,7 @@ async fn a_round_that_hangs_holds_up_only_who_is_in_it() {
 }
 
 #[tokio::test]
-async fn a_local_read_waits_for_what_was_known() {
+async fn a_local_read_requires_the_known_commits_to_be_applied() {
     let consensus = TestConsensus::new();
     let reads = Reads::start(consensus.engine.clone(), consensus.clone(), Some(LogId::new(1, 0)));
     let error = reads.local().err().unwrap();
@@ -81,7 +81,7 @@ async fn a_local_read_waits_for_what_was_known() {
 }
 
 #[tokio::test]
-async fn readers_are_told_when_the_node_stops() {
+async fn waiting_reads_fail_when_the_node_stops() {
     let consensus = TestConsensus::new();
     let reads = Arc::new(Reads::start(consensus.engine.clone(), consensus.clone(), None));
     consensus.hold_rounds();

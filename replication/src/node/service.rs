@@ -1,52 +1,49 @@
-//! This node as the server of its peers.
+//! The gRPC service that peers call.
 //!
-//! Nothing reaches the core before it is checked: cluster, sender and addressee of every message; that a leader's
-//! messages carry its own vote; that a vote is not out of all measure, as it is kept for good; and every frame (see [`super::frames`]). What is refused names both sides and changes
-//! nothing. What is received and not answered is bounded in bytes: a stream is read no further than that.
+//! Every message is checked before it reaches the core, and a rejected message changes nothing:
+//! - The envelope must name this cluster and this node.
+//! - A leader's message must carry that leader's own vote.
+//! - The term must be plausible, because an adopted vote is permanent.
+//! - Every frame must pass the [`ChainCheck`].
+//! - Records must fit on the disk, because a journal error would stop the node. The service accepts the frames that fit
+//!   and then ends the stream with `RESOURCE_EXHAUSTED`. The leader retries after a pause. Blank and membership entries
+//!   always fit and are always accepted, so that a new leader can commit its first entry.
 //!
-//! Records that the disk may have no room for go no further either: openraft could do nothing with an error of the journal
-//! but end. Of the first request that has no room only so many frames are taken as have; behind them the stream ends with
-//! `RESOURCE_EXHAUSTED`. The leader leaves this node alone for a moment, and sends the others again. Entries of the consensus itself are taken: there is always room for them, and a new
-//! leader needs its first one to be anywhere.
+//! The service stops reading an append stream while too many bytes are unacknowledged.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use calamus_engine::Engine;
-use calamus_engine::ids::{ClusterId, PageNumber, RaftId};
-use calamus_engine::journal::frame::FrameKind;
+use calamus_engine::ids::{LogId, LogIndex, PageNumber, RaftId};
+use calamus_engine::journal::frame::{Frame, FrameKind};
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::v1::TxnResponse;
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt};
-use openraft::errors::{Fatal, RaftError};
+use futures::stream::BoxStream;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::frames::ChainCheck;
 use crate::cluster::membership::removal;
 use crate::cluster::seeding::{self, install};
-use crate::cluster::{discovery, repair};
+use crate::cluster::{discovery, failover, repair};
 use crate::consensus::ReadIndexError;
-use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
 use crate::raft::space::number_of;
-use crate::types::{Entry, RaftVote, TypeConfig, convert};
-
-type C = TypeConfig;
+use crate::types::{self, Entry, RaftVote, TypeConfig};
 
 /// How far a term may be above this node's own.
 const MAX_TERMS_AHEAD: u64 = 1 << 32;
 
-/// Runs a transaction that another node forwarded: the merger's.
+/// Runs a forwarded transaction on the merger.
 pub type Forwarder = Arc<dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Result<TxnResponse, Status>> + Send + Sync>;
 
 /// The `raft.v1.Raft` service of a node.
@@ -54,42 +51,41 @@ pub type Forwarder = Arc<dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Resu
 pub struct RaftService {
     pub(crate) engine: Engine,
     pub(crate) core: Core,
-    pub(crate) cluster: ClusterId,
-    pub(crate) this: RaftId,
     pub(crate) forwarder: Forwarder,
     pub(crate) seeding: Arc<seeding::state::Seeding>,
     pub(crate) seed_pace: Arc<seeding::pace::Pace>,
-    pub(crate) lost: crate::cluster::failover::Lost,
-    pub(crate) notes: CommitNotes,
 }
 
-fn fatal(error: &Fatal<C>) -> Status {
+fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the consensus of this node has stopped: {error}"))
 }
 
-fn raft_error(error: &RaftError<C>) -> Status {
-    Status::unavailable(format!("the consensus of this node has stopped: {error}"))
+fn vote_response(response: VoteResponse<TypeConfig>) -> Response<wire::VoteResponse> {
+    Response::new(wire::VoteResponse {
+        vote: Some(types::vote_to_wire(&response.vote)),
+        granted: response.vote_granted,
+        last_log: response.last_log_id.as_ref().map(types::log_id_to_wire),
+    })
 }
 
-#[allow(clippy::result_large_err)] // a Status is what gRPC answers with
 impl RaftService {
-    /// The sender of a message, if it is for us.
+    /// Checks the envelope and returns the sender.
     fn check(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
-        convert::check_envelope(envelope, self.cluster, self.this)
+        types::check_envelope(envelope, self.core.peers.cluster(), self.core.peers.this())
     }
 
-    /// A vote that this node may take over, which it would keep for good: terms are counted one by one, so none is far
-    /// above this node's own. Taking over the last term there is would end all elections.
+    /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting the highest possible
+    /// term would prevent all future elections.
     fn near_vote(&self, vote: Option<wire::Vote>) -> Result<RaftVote, Status> {
-        let vote = convert::vote_from_wire(vote)?;
+        let vote = types::vote_from_wire(vote)?;
         let own = self.core.term();
         if vote.leader_id.term > own.0.saturating_add(MAX_TERMS_AHEAD) {
-            return Err(Status::invalid_argument(format!("the vote {vote} is too far above term {own} to be one")));
+            return Err(Status::invalid_argument(format!("the vote {vote} is too far above term {own}")));
         }
         Ok(vote)
     }
 
-    /// The vote of a leader, which must be the sender's own.
+    /// Decodes a vote and checks that it makes the sender a leader.
     pub(crate) fn leader_vote(&self, from: RaftId, vote: Option<wire::Vote>) -> Result<RaftVote, Status> {
         let vote = self.near_vote(vote)?;
         if !vote.committed || vote.leader_id.voted_for != from.0 {
@@ -105,11 +101,11 @@ impl RaftService {
         &self,
         message: wire::AppendRequest,
         chain: &mut ChainCheck,
-    ) -> Result<AppendEntriesRequest<C>, Status> {
+    ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
-        self.lost.heard();
-        let previous = message.previous.map(convert::plain_log_id_from_wire);
+        self.core.leader_contact.touch();
+        let previous = message.previous.map(types::plain_log_id_from_wire);
         let frames = chain.take(previous, message.previous_chain, message.frames)?;
         let newest = frames.last().map(|frame| frame.log_id().term.0);
         let newest = newest.max(previous.map(|log_id| log_id.term.0)).max(message.committed.map(|log_id| log_id.term));
@@ -122,9 +118,9 @@ impl RaftService {
         });
         Ok(AppendEntriesRequest {
             vote,
-            prev_log_id: previous.map(convert::to_raft_log_id),
+            prev_log_id: previous.map(types::to_raft_log_id),
             entries: entries.collect::<Result<_, _>>()?,
-            leader_commit: message.committed.map(convert::log_id_from_wire),
+            leader_commit: message.committed.map(types::log_id_from_wire),
         })
     }
 
@@ -137,21 +133,19 @@ impl RaftService {
         }
     }
 
-    fn stream_response(&self, result: StreamAppendResult<C>) -> wire::AppendResponse {
+    fn stream_response(&self, result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
         self.append_response(match result {
             Ok(matching) => append_response::Result::Matching(wire::Matching {
-                log_id: matching.as_ref().map(convert::log_id_to_wire),
+                log_id: matching.as_ref().map(types::log_id_to_wire),
             }),
             Err(StreamAppendError::Conflict(log_id)) => {
-                append_response::Result::Conflict(convert::log_id_to_wire(&log_id))
+                append_response::Result::Conflict(types::log_id_to_wire(&log_id))
             }
-            Err(StreamAppendError::HigherVote(vote)) => {
-                append_response::Result::HigherVote(convert::vote_to_wire(&vote))
-            }
+            Err(StreamAppendError::HigherVote(vote)) => append_response::Result::HigherVote(types::vote_to_wire(&vote)),
         })
     }
 
-    fn vote_request(&self, message: &wire::VoteRequest) -> Result<VoteRequest<C>, Status> {
+    fn vote_request(&self, message: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.near_vote(message.vote)?;
         if vote.leader_id.voted_for != from.0 {
@@ -161,32 +155,32 @@ impl RaftService {
             )));
         }
         removal::check_member(&self.core, from)?;
-        // It passes over the lease of a leader, and only a voter can be who that leader hands over to.
+        // A transfer overrides the leader's lease, so only a voter may claim one.
         if message.leader_transfer && !self.core.membership().voter_ids().any(|voter| voter == from.0) {
             return Err(Status::failed_precondition(format!(
-                "raft id {:016x} is no voter here: nobody hands leadership over to it",
+                "raft id {:016x} is not a voter, so it cannot receive leadership",
                 from.0
             )));
         }
         Ok(VoteRequest {
             vote,
-            last_log_id: message.last_log.map(convert::log_id_from_wire),
+            last_log_id: message.last_log.map(types::log_id_from_wire),
             leadership_transfer: message.leader_transfer,
         })
     }
 
-    /// Leaves of a request what the disk has room for, beside what was taken and is not answered; and says why, if that is
-    /// not all of it.
-    fn fit(&self, request: &mut AppendEntriesRequest<C>, under_way: usize) -> Option<Status> {
+    /// Truncates a request to the entries that fit on the disk, in addition to the bytes in flight. Returns the error
+    /// to report if it dropped any.
+    fn fit(&self, request: &mut AppendEntriesRequest<TypeConfig>, in_flight: usize) -> Option<Status> {
         let record_bytes = |entry: &Entry| match &entry.frame {
             Some(frame) if frame.kind() == FrameKind::Record => frame.frame_bytes() as u64,
             _ => 0,
         };
         let all: u64 = request.entries.iter().map(record_bytes).sum();
-        if all == 0 || self.engine.has_room_for(all + under_way as u64) {
+        if all == 0 || self.engine.has_room_for(all + in_flight as u64) {
             return None;
         }
-        let mut bytes = under_way as u64;
+        let mut bytes = in_flight as u64;
         let fits = request.entries.iter().take_while(|entry| {
             bytes += record_bytes(entry);
             record_bytes(entry) == 0 || self.engine.has_room_for(bytes)
@@ -197,26 +191,26 @@ impl RaftService {
         request.leader_commit = request.leader_commit.min(last);
         let space = self.engine.space();
         Some(Status::resource_exhausted(format!(
-            "the disk of this node has no room for {all} bytes of log: {} bytes are free, {} in the reserve, and {} may be \
-             needed for what was taken before",
+            "the disk of this node has no space for {all} bytes of log: {} bytes are free, {} in the reserve, and {} may be \
+             needed for entries already accepted",
             space.free_bytes.unwrap_or(0),
             space.reserve_bytes,
             space.needed_bytes
         )))
     }
 
-    /// Reads a stream of requests, checks each and hands it on; the first that is wrong ends it.
+    /// Checks each request and passes it to the core. The first invalid request ends the stream.
     async fn read_requests(
         self,
         mut inbound: Streaming<wire::AppendRequest>,
-        checked: mpsc::Sender<AppendEntriesRequest<C>>,
+        checked: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
         budget: Arc<Budget>,
     ) -> Result<(), Status> {
         let mut chain = ChainCheck::new(self.engine.clone());
         while let Some(message) = inbound.message().await? {
             let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
             let mut request = self.append_request(message, &mut chain)?;
-            let refusal = self.fit(&mut request, budget.under_way());
+            let refusal = self.fit(&mut request, budget.in_flight());
             if let Some(refusal) = refusal.as_ref().filter(|_| request.entries.is_empty()) {
                 return Err(refusal.clone());
             }
@@ -231,25 +225,22 @@ impl RaftService {
         Ok(())
     }
 }
-
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type RpcResult<T> = Result<Response<T>, Status>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 #[tonic::async_trait]
 impl wire::raft_server::Raft for RaftService {
-    type AppendStream = Answers<wire::AppendResponse>;
-    type InstallSnapshotStream = Answers<wire::InstallSnapshotResponse>;
+    type AppendStream = ResponseStream<wire::AppendResponse>;
+    type InstallSnapshotStream = ResponseStream<wire::InstallSnapshotResponse>;
     type SeedStream = ReceiverStream<Result<wire::SeedChunk, Status>>;
 
-    async fn append(
-        &self,
-        request: Request<Streaming<wire::AppendRequest>>,
-    ) -> Result<Response<Self::AppendStream>, Status> {
+    async fn append(&self, request: Request<Streaming<wire::AppendRequest>>) -> RpcResult<Self::AppendStream> {
         let (checked, requests) = mpsc::channel(1);
         let budget = Arc::new(Budget::new(self.core.config.unacknowledged_bytes));
         let refusal = Arc::new(Mutex::new(None));
         let reading = {
             let (service, budget, refusal) = (self.clone(), Arc::clone(&budget), Arc::clone(&refusal));
-            let connected = self.lost.connected();
+            let connected = self.core.leader_contact.connected();
             AbortOnDrop(tokio::spawn(async move {
                 let _connected = connected;
                 let result = service.read_requests(request.into_inner(), checked, budget).await;
@@ -265,7 +256,7 @@ impl wire::raft_server::Raft for RaftService {
                     Ok(service.stream_response(result))
                 }
                 Some(Err(error)) => Err(fatal(&error)),
-                // All that was right is answered; now say what was not.
+                // All valid requests are answered. Now report the rejection, if any.
                 None => Err(refusal.lock().take()?),
             };
             Some((answer, (service, results, budget, refusal, reading)))
@@ -273,23 +264,21 @@ impl wire::raft_server::Raft for RaftService {
         Ok(Response::new(answers.boxed()))
     }
 
-    async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> Result<Response<wire::AppendResponse>, Status> {
+    async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
         let message = request.into_inner();
         let request = self.append_request(message, &mut ChainCheck::new(self.engine.clone()))?;
         let is_blank = |entry: &Entry| entry.frame.as_ref().is_some_and(|frame| frame.kind() == FrameKind::Blank);
-        // Whatever is large, or needs room on the disk, comes on the stream of appends.
+        // Anything large, or subject to the space check, must use the append stream.
         if request.entries.len() > 1 || !request.entries.iter().all(is_blank) {
-            return Err(Status::invalid_argument(
-                "a heartbeat carries a blank entry, as a leader's first one is, or none",
-            ));
+            return Err(Status::invalid_argument("a heartbeat may carry at most one entry, which must be blank"));
         }
         let (previous, committed) = (request.prev_log_id, request.leader_commit);
         let last = request.entries.last().map_or(previous, |entry| Some(entry.log_id));
         let now = tokio::time::Instant::now();
-        let response = self.core.raft.append_entries(request).await.map_err(|error| raft_error(&error))?;
+        let response = self.core.raft.append_entries(request).await.map_err(fatal)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             let applied = *self.core.applied.borrow();
-            self.core.freshness.heard(committed.as_ref().map(convert::to_log_id), applied, now);
+            self.core.freshness.record(committed.as_ref().map(types::to_log_id), applied, now);
         }
         let result = match response {
             AppendEntriesResponse::Success => Ok(last),
@@ -303,102 +292,79 @@ impl wire::raft_server::Raft for RaftService {
         Ok(Response::new(self.stream_response(result)))
     }
 
-    async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
+    async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         let request = self.vote_request(request.get_ref())?;
-        let response = self.core.raft.vote(request).await.map_err(|error| raft_error(&error))?;
-        Ok(Response::new(wire::VoteResponse {
-            vote: Some(convert::vote_to_wire(&response.vote)),
-            granted: response.vote_granted,
-            last_log: response.last_log_id.as_ref().map(convert::log_id_to_wire),
-        }))
+        self.core.raft.vote(request).await.map(vote_response).map_err(fatal)
     }
 
-    async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
+    async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         let request = self.vote_request(request.get_ref())?;
-        let response = self.core.raft.pre_vote(request).await.map_err(|error| raft_error(&error))?;
-        Ok(Response::new(wire::VoteResponse {
-            vote: Some(convert::vote_to_wire(&response.vote)),
-            granted: response.vote_granted,
-            last_log: response.last_log_id.as_ref().map(convert::log_id_to_wire),
-        }))
+        self.core.raft.pre_vote(request).await.map(vote_response).map_err(fatal)
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
-    ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
+    ) -> RpcResult<wire::TransferLeaderResponse> {
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.from_leader)?;
-        let last_log = message.last_log.map(convert::log_id_from_wire);
+        let last_log = message.last_log.map(types::log_id_from_wire);
         let request = TransferLeaderRequest::new(vote, message.to_node, last_log);
-        let response = self.core.raft.handle_transfer_leader(request).await.map_err(|error| fatal(&error))?;
-        Ok(Response::new(match response {
-            Ok(()) => wire::TransferLeaderResponse { accepted: true, vote: None, last_log: None },
-            Err(TransferLeaderError::VoteChanged { actual, .. }) => wire::TransferLeaderResponse {
-                accepted: false,
-                vote: Some(convert::vote_to_wire(&actual)),
-                last_log: None,
-            },
-            Err(TransferLeaderError::LogNotFlushed { actual, .. }) => wire::TransferLeaderResponse {
-                accepted: false,
-                vote: None,
-                last_log: actual.as_ref().map(convert::log_id_to_wire),
-            },
-        }))
+        let response = self.core.raft.handle_transfer_leader(request).await.map_err(fatal)?;
+        let (vote, last_log) = match &response {
+            Ok(()) => (None, None),
+            Err(TransferLeaderError::VoteChanged { actual, .. }) => (Some(types::vote_to_wire(actual)), None),
+            Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
+                (None, actual.as_ref().map(types::log_id_to_wire))
+            }
+        };
+        Ok(Response::new(wire::TransferLeaderResponse { accepted: response.is_ok(), vote, last_log }))
     }
 
-    async fn leader_lost(
-        &self,
-        request: Request<wire::LeaderLostRequest>,
-    ) -> Result<Response<wire::LeaderLostResponse>, Status> {
+    async fn leader_lost(&self, request: Request<wire::LeaderLostRequest>) -> RpcResult<wire::LeaderLostResponse> {
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
-        let vote = convert::vote_from_wire(message.vote)?;
-        let lost = self.lost.also_lost(&self.core, &vote).await;
+        let vote = types::vote_from_wire(message.vote)?;
+        let lost = failover::also_lost(&self.core, &vote).await;
         Ok(Response::new(wire::LeaderLostResponse { lost }))
     }
 
-    async fn introduce(
-        &self,
-        request: Request<wire::IntroduceRequest>,
-    ) -> Result<Response<wire::IntroduceResponse>, Status> {
+    async fn introduce(&self, request: Request<wire::IntroduceRequest>) -> RpcResult<wire::IntroduceResponse> {
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
-        let vote = message.vote.map(|vote| convert::vote_from_wire(Some(vote))).transpose()?;
-        let vote = vote.as_ref().map(convert::to_vote);
-        let last = message.last_log.map(convert::plain_log_id_from_wire);
-        // A candidate's vote is durable before it asks for others.
-        let stood = self.engine.vote().filter(|own| own.node == Some(from)).map(|own| own.term);
-        let forgot = stood.filter(|term| vote.is_none_or(|vote| vote.term < *term)).map(|term| {
-            format!("it stood for election in term {term}, and its directory has a vote of an earlier term")
-        });
-        let contradiction = forgot.or_else(|| self.core.peers.heard.contradiction(self.this, from, vote, last));
+        let vote = message.vote.map(|vote| types::vote_from_wire(Some(vote))).transpose()?;
+        let vote = vote.as_ref().map(types::to_vote);
+        let last = message.last_log.map(types::plain_log_id_from_wire);
+        // A candidate persists its own vote before it requests votes.
+        let candidacy = self.engine.vote().filter(|own| own.node == Some(from)).map(|own| own.term);
+        let forgot = candidacy
+            .filter(|term| vote.is_none_or(|vote| vote.term < *term))
+            .map(|term| format!("it was a candidate in term {term}, and its directory has a vote of an earlier term"));
+        let contradiction =
+            forgot.or_else(|| self.core.peers.promises.contradiction(self.core.peers.this(), from, vote, last));
         if let Some(why) = &contradiction {
             tracing::error!(peer = %from, why, "a node starts on a directory that was put back to an earlier state");
         }
         Ok(Response::new(wire::IntroduceResponse { contradiction: contradiction.unwrap_or_default() }))
     }
 
-    async fn meet(&self, request: Request<wire::MeetRequest>) -> Result<Response<wire::MeetResponse>, Status> {
+    async fn meet(&self, request: Request<wire::MeetRequest>) -> RpcResult<wire::MeetResponse> {
         discovery::answer(&self.core, request.into_inner()).map(Response::new)
     }
 
-    async fn read_index(
-        &self,
-        request: Request<wire::ReadIndexRequest>,
-    ) -> Result<Response<wire::ReadIndexResponse>, Status> {
+    async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> RpcResult<wire::ReadIndexResponse> {
         let from = self.check(request.get_ref().envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
-        let read = self.core.lead_read_index(None).await.map_err(|error| match error {
+        let read = self.core.leader_read_index(None).await.map_err(|error| match error {
             ReadIndexError::NotLeading { .. } => Status::failed_precondition("this node does not lead"),
             other => Status::unavailable(other.to_string()),
         })?;
-        self.notes.wanted(from);
-        Ok(Response::new(wire::ReadIndexResponse { read_log_id: Some(convert::plain_log_id_to_wire(read)) }))
+        self.core.commit_notes.wanted(from);
+        Ok(Response::new(wire::ReadIndexResponse { read_log_id: Some(types::plain_log_id_to_wire(read)) }))
     }
 
-    async fn forward(&self, request: Request<wire::ForwardRequest>) -> Result<Response<TxnResponse>, Status> {
+    async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<TxnResponse> {
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         (self.forwarder)(message).await.map(Response::new)
@@ -407,24 +373,21 @@ impl wire::raft_server::Raft for RaftService {
     async fn install_snapshot(
         &self,
         request: Request<wire::InstallSnapshotRequest>,
-    ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
+    ) -> RpcResult<Self::InstallSnapshotStream> {
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
-        Ok(Response::new(install::start(self, from, vote, &message)?))
+        Ok(Response::new(install::start(&self.engine, &self.core, &self.seeding, from, vote, &message)?))
     }
 
-    async fn seed(&self, request: Request<wire::SeedRequest>) -> Result<Response<Self::SeedStream>, Status> {
+    async fn seed(&self, request: Request<wire::SeedRequest>) -> RpcResult<Self::SeedStream> {
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let pace = Arc::clone(&self.seed_pace);
         Ok(Response::new(seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?))
     }
 
-    async fn fetch_page(
-        &self,
-        request: Request<wire::FetchPageRequest>,
-    ) -> Result<Response<wire::FetchPageResponse>, Status> {
+    async fn fetch_page(&self, request: Request<wire::FetchPageRequest>) -> RpcResult<wire::FetchPageResponse> {
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
@@ -432,15 +395,113 @@ impl wire::raft_server::Raft for RaftService {
         Ok(Response::new(wire::FetchPageResponse { copies }))
     }
 
-    async fn fetch_frame(
-        &self,
-        request: Request<wire::FetchFrameRequest>,
-    ) -> Result<Response<wire::FetchFrameResponse>, Status> {
+    async fn fetch_frame(&self, request: Request<wire::FetchFrameRequest>) -> RpcResult<wire::FetchFrameResponse> {
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
-        let log_id = message.log_id.ok_or_else(|| Status::invalid_argument("which frame?"))?;
-        let frame = repair::frame(self.engine.clone(), convert::plain_log_id_from_wire(log_id)).await?;
+        let log_id = message.log_id.ok_or_else(|| Status::invalid_argument("the request has no log id"))?;
+        let frame = repair::frame(self.engine.clone(), types::plain_log_id_from_wire(log_id)).await?;
         Ok(Response::new(wire::FetchFrameResponse { frame }))
+    }
+}
+
+/// The next index. `index` comes from a peer, so it may overflow.
+fn after(index: LogIndex) -> Result<LogIndex, Status> {
+    let next = index.0.checked_add(1).map(LogIndex);
+    next.ok_or_else(|| Status::data_loss(format!("no entry can follow index {index}")))
+}
+
+/// Verifies the frames of one append stream.
+///
+/// Each frame must match its checksums and continue the previous index and chain value. It must also equal any local
+/// frame with the same log id. Raft guarantees that, so a mismatch is logged as an error and the request is rejected.
+///
+/// Requests are pipelined, so the journal may not have the previous request yet. The check therefore tracks the
+/// position of the stream itself.
+pub struct ChainCheck {
+    engine: Engine,
+    at: Option<(LogId, u64)>,
+}
+
+impl ChainCheck {
+    /// Creates the check for a new stream.
+    #[must_use]
+    pub fn new(engine: Engine) -> Self {
+        Self { engine, at: None }
+    }
+
+    /// Decodes and verifies the frames of one request.
+    ///
+    /// # Errors
+    /// `DATA_LOSS` for a malformed or out-of-sequence frame. `FAILED_PRECONDITION` for a frame that differs from the
+    /// local frame with the same log id.
+    pub fn take(
+        &mut self,
+        previous: Option<LogId>,
+        previous_chain: Option<u64>,
+        frames: Vec<wire::RawFrame>,
+    ) -> Result<Vec<Frame>, Status> {
+        let mut chain = self.chain_of(previous, previous_chain)?;
+        let mut next = previous.map_or(Ok(LogIndex(0)), |log_id| after(log_id.index))?;
+        let mut term = previous.map(|log_id| log_id.term);
+        let mut checked = Vec::with_capacity(frames.len());
+        for raw in frames {
+            let frame = types::frame_from_wire(raw)
+                .map_err(|error| Status::data_loss(format!("frame {next} as it arrived: {error}")))?;
+            let log_id = frame.log_id();
+            if log_id.index != next || term.is_some_and(|term| log_id.term < term) {
+                return Err(Status::data_loss(format!("frame {log_id} where index {next} must follow {previous:?}")));
+            }
+            if let Some(before) = chain
+                && !frame.follows(before)
+            {
+                return Err(Status::data_loss(format!("frame {log_id} does not follow the chain value {before:016x}")));
+            }
+            self.compare(log_id, frame.chain())?;
+            chain = Some(frame.chain());
+            term = Some(log_id.term);
+            next = after(next)?;
+            checked.push(frame);
+        }
+        self.at = match checked.last() {
+            Some(last) => Some((last.log_id(), last.chain())),
+            None => previous.zip(chain),
+        };
+        Ok(checked)
+    }
+
+    /// The chain value of `previous`, taken from this stream, the journal or the sender, in that order.
+    fn chain_of(&self, previous: Option<LogId>, said: Option<u64>) -> Result<Option<u64>, Status> {
+        let Some(log_id) = previous else {
+            return Ok(Some(calamus_engine::journal::frame::CHAIN_START));
+        };
+        if let Some((at, chain)) = self.at
+            && at == log_id
+        {
+            return Ok(Some(chain));
+        }
+        if let Some(said) = said {
+            self.compare(log_id, said)?;
+        }
+        Ok(self.own_chain(log_id).or(said))
+    }
+
+    fn own_chain(&self, log_id: LogId) -> Option<u64> {
+        let same = || self.engine.log_id(log_id.index) == Some(log_id);
+        // Check before and after, because a concurrent truncation could replace the frame.
+        let chain = same().then(|| self.engine.chain_at(log_id.index)).flatten()?;
+        same().then_some(chain)
+    }
+
+    fn compare(&self, log_id: LogId, chain: u64) -> Result<(), Status> {
+        match self.own_chain(log_id) {
+            Some(own) if own != chain => {
+                tracing::error!(%log_id, own, theirs = chain, "two replicas differ in a frame of the same log id");
+                Err(Status::failed_precondition(format!(
+                    "frame {log_id} has chain value {chain:016x} at the sender and {own:016x} here: the histories differ"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 }

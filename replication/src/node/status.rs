@@ -8,35 +8,30 @@ use calamus_engine::ids::LogId;
 use calamus_proto::v1::{Aim, NodeStatus, Position, Role, Seeding};
 use openraft::ServerState;
 
-use super::replica::Replica;
+use super::Node;
 use crate::cluster::membership::{aim_to_wire, removal};
-use crate::raft::core::Standing;
-use crate::types::RaftLogId;
-use crate::types::convert::to_log_id;
+use crate::raft::core::RaftRole;
+use crate::types::to_log_id;
 
-fn position(log_id: Option<LogId>) -> Option<Position> {
+pub(super) fn position(log_id: Option<LogId>) -> Option<Position> {
     log_id.map(|log_id| Position { term: log_id.term.0, index: log_id.index.0 })
 }
 
-fn raft_position(log_id: Option<&RaftLogId>) -> Option<Position> {
-    position(log_id.map(to_log_id))
-}
-
-/// How a node is, by itself. `frozen` is the merger's.
-pub(crate) fn of(replica: &Replica) -> NodeStatus {
-    let (engine, core) = (replica.engine(), replica.core());
+/// Builds the status from local information only.
+pub(crate) fn of(node: &Node) -> NodeStatus {
+    let (engine, core) = (node.engine(), node.core());
     let (identity, counters, log, applied) = (engine.identity(), engine.status(), engine.log_state(), engine.applied());
     let metrics = core.metrics();
     let membership = metrics.membership_config.membership();
     let id = identity.raft_id.0;
     let hangs = counters.pending_sync_age.is_some_and(|age| age > core.config.election_timeout.end * 2);
     let waits_for = counters.waits_for.map(Shortage::words).or(hangs.then_some("its disk: a sync hangs"));
-    // A core that waits for the disk shows itself elected long after another node has taken over.
-    let deposed = waits_for.is_some() && matches!(core.standing(), Standing::Elected { .. }) && !core.leads_a_quorum();
-    let leader = replica.leader().filter(|_| !deposed);
-    let role = match (membership.get_node(&id), core.standing(), metrics.state) {
+    // A core that is blocked on the disk still reports itself as elected after another node has taken over.
+    let deposed = waits_for.is_some() && core.is_elected() && !core.leads_a_quorum();
+    let leader = node.core().leader().filter(|_| !deposed);
+    let role = match (membership.get_node(&id), core.role(), metrics.state) {
         _ if deposed => Role::Follower,
-        (_, Standing::Elected { .. }, _) => Role::Leader,
+        (_, RaftRole::Elected { .. }, _) => Role::Leader,
         (None, _, _) => Role::Outside,
         _ if core.was_removed() => Role::Outside,
         (_, _, ServerState::Learner) => Role::Learner,
@@ -44,8 +39,8 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
         _ => Role::Follower,
     };
     let damaged = engine.damaged();
-    let stopped = counters.failed.is_some() || matches!(core.standing(), Standing::Stopped { .. });
-    let working = !stopped && waits_for.is_none() && !core.was_removed() && replica.seeding_progress().is_none();
+    let stopped = counters.failed.is_some() || matches!(core.role(), RaftRole::Stopped { .. });
+    let working = !stopped && waits_for.is_none() && !core.was_removed() && node.seeding().progress().is_none();
     NodeStatus {
         name: identity.name,
         raft_id: id,
@@ -58,7 +53,7 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
         database_id: engine.database_id().to_string(),
         last_log: position(log.last),
         durable: position(log.durable),
-        committed: raft_position(metrics.local_committed.as_ref()),
+        committed: position(metrics.local_committed.as_ref().map(to_log_id)),
         applied: position(applied.log_id),
         checkpointed: position(engine.checkpointed().log_id),
         purged: position(log.last_purged),
@@ -73,14 +68,14 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
         generation: counters.generation.0,
         voter: membership.voter_ids().any(|voter| voter == id) && !core.was_removed(),
         unreachable: false,
-        state: words(replica, role, counters.failed, waits_for, &damaged),
+        state: state_text(node, role, counters.failed, waits_for, &damaged),
         void_records: counters.void_records,
         free_disk_bytes: counters.space.free_bytes.unwrap_or(0),
         space_level: counters.space.level.words().to_owned(),
         reserve_bytes: counters.space.reserve_bytes,
         needed_bytes: counters.space.needed_bytes,
         process_id: u64::from(std::process::id()),
-        frozen: false,
+        frozen: node.inner.merger.is_frozen(),
         damaged: counters.damage.open,
         damage_found: counters.damage.found,
         damage_repaired: counters.damage.repaired,
@@ -90,46 +85,46 @@ pub(crate) fn of(replica: &Replica) -> NodeStatus {
         scrub_total_bytes: counters.scrub.running.map_or(0, |(_, total)| total),
         scrub_pass_seconds: counters.scrub.expected_pass.map_or(0, |pass| pass.as_secs().max(1)),
         scrub_finished_at: counters.scrub.last.and_then(|last| seconds(last.finished_at?)),
-        seeding: replica.seeding_progress().map(|(received_bytes, total_bytes)| Seeding {
-            from: replica.seeding_source().unwrap_or_default(),
+        seeding: node.seeding().progress().map(|(received_bytes, total_bytes)| Seeding {
+            from: node.seeding().source().unwrap_or_default(),
             received_bytes,
             total_bytes,
         }),
-        seedings_begun: replica.seedings_begun(),
-        seedings_resumed: replica.seedings_resumed(),
-        seedings_served: replica.seedings_served(),
+        seedings_begun: node.seeding().begun(),
+        seedings_resumed: node.seeding().resumed(),
+        seedings_served: node.inner.seed_pace.streams(),
         aim: membership.get_node(&id).map_or(Aim::Unspecified, |node| aim_to_wire(node.aim)).into(),
         working: Some(working),
         clock_micros: Some(crate::leader::merger::WallClock::system().micros()),
     }
 }
 
-/// How much of the damage a status names.
+/// The maximum number of damaged parts that a status lists.
 const DAMAGE_LISTED: usize = 10;
 
 fn seconds(time: SystemTime) -> Option<u64> {
     time.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
 
-fn words(replica: &Replica, role: Role, failed: Option<String>, waits_for: Option<&str>, damaged: &[Damage]) -> String {
+fn state_text(node: &Node, role: Role, failed: Option<String>, waits_for: Option<&str>, damaged: &[Damage]) -> String {
     if let Some(why) = failed {
         return format!("stopped: {why}");
     }
-    if let Standing::Stopped { why } = replica.core().standing() {
+    if let RaftRole::Stopped { why } = node.core().role() {
         return format!("stopped: {why}");
     }
-    if replica.core().was_removed() {
-        return removal::text(replica.engine().identity().raft_id);
+    if node.core().was_removed() {
+        return removal::text(node.engine().identity().raft_id);
     }
     if let Some(what) = waits_for {
         return format!("waits for {what}");
     }
-    if let Some((received, total)) = replica.seeding_progress() {
-        let from = replica.seeding_source().unwrap_or_else(|| "nobody yet".to_owned());
+    if let Some((received, total)) = node.seeding().progress() {
+        let from = node.seeding().source().unwrap_or_else(|| "no source yet".to_owned());
         let of = if total == 0 { String::new() } else { format!(" of about {}", total >> 20) };
         return format!("seeding from {from}, {}{of} MiB received", received >> 20);
     }
-    match (role, replica.leader()) {
+    match (role, node.core().leader()) {
         (Role::Outside, _) => "waiting to be added".to_owned(),
         (_, None) => "no leader known".to_owned(),
         _ => match damaged {

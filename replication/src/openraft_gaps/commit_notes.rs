@@ -1,13 +1,12 @@
-//! When a peer is told that more is committed.
+//! Delays append requests that only announce a new commit index (*commit notes*).
 //!
-//! A request without entries says nothing but how far the leader has committed; the next request with entries says it
-//! as well, and under load it is there within a fraction of a millisecond. Sent by itself, it wakes every follower
-//! twice for each entry, and the leader sends it before it answers its client: some 50 us of a lone client's 570. So
-//! it is held back for a moment, and left out if another request comes.
+//! Under load, the next request with entries follows within a fraction of a millisecond and carries the commit index
+//! too. A separate note wakes every follower twice per entry, and adds about 50 us to a single client's 570 us. The
+//! note is therefore held briefly, and dropped if another request arrives.
 //!
-//! Leaving it out is safe: openraft takes an answer for all requests up to the log id that it names, and the later
-//! request names no lower one. Nobody waits for it but who reads on the follower: a follower that asks for a read index
-//! is told at once what is held ([`CommitNotes::wanted`]).
+//! Dropping it is safe. openraft credits a response to all requests up to its log id, and the later request does not
+//! end earlier. Only reads on the follower wait for the note, so a read index request releases it at once
+//! ([`CommitNotes::wanted`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,10 +21,10 @@ use tokio::sync::Notify;
 
 use crate::types::TypeConfig;
 
-/// How long a request without entries waits for a better one. The clock of the runtime counts in milliseconds.
+/// How long a note is held. This is the resolution of the runtime's timer.
 const HOLD: Duration = Duration::from_millis(1);
 
-/// Who wants to know at once.
+/// One signal per peer, which releases a held note.
 #[derive(Clone, Default)]
 pub struct CommitNotes(Arc<Mutex<HashMap<RaftId, Arc<Notify>>>>);
 
@@ -34,13 +33,13 @@ impl CommitNotes {
         Arc::clone(self.0.lock().entry(peer).or_default())
     }
 
-    /// The peer waits for what is committed.
+    /// Releases the held note, because the peer waits for the commit index.
     pub(crate) fn wanted(&self, peer: RaftId) {
         self.of(peer).notify_one();
     }
 }
 
-/// The next request that is worth sending. The input may end while one is held, and is asked again behind it.
+/// Returns the next request to send. `input` must be fused, because it may end while a note is held.
 pub(crate) async fn next_request<S>(input: &mut S, wanted: &Notify) -> Option<AppendEntriesRequest<TypeConfig>>
 where
     S: FusedStream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
@@ -87,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_note_waits_for_entries_or_a_moment_or_for_who_wants_it() {
+    async fn a_note_is_held_until_entries_a_timeout_or_a_read() {
         let (sender, mut input) = mpsc::unbounded();
         let notes = CommitNotes::default();
         let wanted = notes.of(RaftId(1));
@@ -109,15 +108,15 @@ mod tests {
 
         send(0, 9);
         notes.wanted(RaftId(2));
-        assert!(next_request(&mut input, &wanted).now_or_never().is_none(), "somebody else asked");
+        assert!(next_request(&mut input, &wanted).now_or_never().is_none(), "another peer asked");
         send(0, 10);
         notes.wanted(RaftId(1));
-        let told = next_request(&mut input, &wanted).now_or_never().expect("at once").expect("open");
-        assert_eq!(told.leader_commit.map(|at| at.index()), Some(10));
+        let released = next_request(&mut input, &wanted).now_or_never().expect("at once").expect("open");
+        assert_eq!(released.leader_commit.map(|at| at.index()), Some(10));
 
         send(0, 11);
         drop(sender);
-        let last = next_request(&mut input, &wanted).await.expect("what was held is sent");
+        let last = next_request(&mut input, &wanted).await.expect("the held note is sent");
         assert_eq!(last.leader_commit.map(|at| at.index()), Some(11));
         assert!(next_request(&mut input, &wanted).await.is_none());
     }

@@ -1,29 +1,34 @@
-//! Where the logs of those who elected this node ended.
+//! State for the shortcut in `raft::search`, which replaces openraft's binary search of a follower's log.
 //!
-//! A voter says so with its vote. The new leader asks each of them for that place first: see
-//! [`super::client`]'s `search`. It is a hint: nothing is concluded from it but where to ask.
+//! A voter reports the end of its log with its vote, and [`VoterLogEnds`] records it. This is only a hint: it
+//! determines where the new leader probes first.
+//!
+//! openraft treats a response as proof that the peer was alive when the request was sent. The shortcut answers requests
+//! locally from an earlier probe, which makes that time too recent. [`AckSkew`] tracks the error.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use calamus_engine::ids::{LogId, LogIndex, RaftId, Term};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-/// The newest election in which somebody voted for this node.
+/// The latest election in which this node received a vote.
 #[derive(Default)]
 struct Election {
     term: Term,
-    /// Where its own log ended: all behind it is of its own term.
+    /// The end of this node's log at the time. All later entries belong to its own term.
     own: Option<LogId>,
-    /// Where those of others did.
+    /// The ends of the voters' logs.
     others: HashMap<RaftId, Option<LogId>>,
 }
 
-/// What votes said.
+/// The log ends that voters have reported.
 #[derive(Default)]
-pub(crate) struct Ends(Mutex<Election>);
+pub(crate) struct VoterLogEnds(Mutex<Election>);
 
-impl Ends {
-    /// A peer whose log ends at `theirs` voted in `term` for this node, whose log ended at `own`.
+impl VoterLogEnds {
+    /// Records a vote in `term` from a peer whose log ends at `theirs`. This node's log ended at `own`.
     pub(crate) fn voted(&self, term: Term, own: Option<LogId>, peer: RaftId, theirs: Option<LogId>) {
         let mut election = self.0.lock();
         if term < election.term {
@@ -35,17 +40,36 @@ impl Ends {
         election.others.insert(peer, theirs);
     }
 
-    /// The newest entry of this leader's log of before `term` that a peer may have. `log`: the log ids of this node.
+    /// The leader's last entry before `term` that the peer may have. `log` looks up the leader's log ids.
     pub(crate) fn place(&self, term: Term, peer: RaftId, log: impl Fn(LogIndex) -> Option<LogId>) -> Option<LogId> {
         let election = self.0.lock();
         let own = election.own.filter(|_| election.term == term)?;
         match election.others.get(&peer) {
-            // It has not said, so it may have all.
+            // The peer has not voted, so assume that it has everything.
             None => Some(own),
             Some(None) => None,
             Some(Some(theirs)) if theirs.index >= own.index => Some(own),
             Some(Some(theirs)) => Some(*theirs).filter(|theirs| log(theirs.index) == Some(*theirs)),
         }
+    }
+}
+
+/// The time of the last local answer, and the maximum age of the probes on which such answers were based.
+#[derive(Default)]
+pub(crate) struct AckSkew(Mutex<Option<(Instant, Duration)>>);
+
+impl AckSkew {
+    /// Records a local answer at `now`, based on a probe sent at `asked`.
+    pub(crate) fn give(&self, asked: Instant, now: Instant) {
+        let mut last = self.0.lock();
+        let age = now - asked;
+        let others = last.filter(|(given, _)| now - *given <= age).map_or(Duration::ZERO, |(_, others)| others);
+        *last = Some((now, age.max(others)));
+    }
+
+    /// How much to subtract from `seen`, openraft's time of the last quorum acknowledgement.
+    pub(crate) fn before(&self, seen: Instant) -> Duration {
+        self.0.lock().filter(|(given, _)| seen <= *given).map_or(Duration::ZERO, |(_, age)| age)
     }
 }
 
@@ -69,25 +93,25 @@ mod tests {
     }
 
     fn place(theirs: Option<LogId>) -> Option<LogId> {
-        let ends = Ends::default();
+        let ends = VoterLogEnds::default();
         ends.voted(TERM, Some(LogId::new(4, 199)), PEER, theirs);
         ends.place(TERM, PEER, log)
     }
 
     #[test]
-    fn a_voter_is_asked_for_its_end_if_that_is_in_the_leaders_log_and_never_for_what_is_of_its_own_term() {
+    fn the_probe_targets_the_last_shared_entry_before_the_term() {
         assert_eq!(place(Some(LogId::new(4, 199))), Some(LogId::new(4, 199)));
         assert_eq!(place(Some(LogId::new(4, 150))), Some(LogId::new(4, 150)));
         assert_eq!(place(Some(LogId::new(3, 99))), Some(LogId::new(3, 99)));
-        assert_eq!(place(Some(LogId::new(3, 300))), Some(LogId::new(4, 199)), "it may have what is before its tail");
-        assert_eq!(place(Some(LogId::new(3, 150))), None, "it ends with what this leader never had");
+        assert_eq!(place(Some(LogId::new(3, 300))), Some(LogId::new(4, 199)), "a longer log may include the leader's");
+        assert_eq!(place(Some(LogId::new(3, 150))), None, "its last entry is not in the leader's log");
         assert_eq!(place(None), None, "it has nothing");
     }
 
     #[test]
-    fn who_has_not_voted_may_have_all_and_what_was_said_in_another_term_does_not_count() {
-        let ends = Ends::default();
-        assert_eq!(ends.place(TERM, PEER, log), None, "nobody has voted");
+    fn a_missing_vote_means_a_full_log_and_other_terms_are_ignored() {
+        let ends = VoterLogEnds::default();
+        assert_eq!(ends.place(TERM, PEER, log), None, "no vote yet");
         ends.voted(TERM, Some(LogId::new(4, 199)), RaftId(3), None);
         assert_eq!(ends.place(TERM, PEER, log), Some(LogId::new(4, 199)));
         assert_eq!(ends.place(Term(6), PEER, log), None);
@@ -96,5 +120,22 @@ mod tests {
         ends.voted(Term(6), Some(LogId::new(5, 209)), RaftId(3), None);
         assert_eq!(ends.place(TERM, PEER, log), None);
         assert_eq!(ends.place(Term(6), PEER, log), Some(LogId::new(5, 209)));
+    }
+
+    #[test]
+    fn local_answers_count_from_the_time_of_the_probe() {
+        let (credit, start) = (AckSkew::default(), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        let before = |millis| credit.before(at(millis)).as_millis();
+        assert_eq!(before(50), 0);
+        credit.give(at(0), at(40));
+        credit.give(at(30), at(45));
+        assert_eq!(
+            (before(41), before(45), before(46)),
+            (40, 40, 0),
+            "the oldest probe counts until a real response arrives"
+        );
+        credit.give(at(5_000), at(5_003));
+        assert_eq!((before(5_003), before(5_004)), (3, 0), "a later term");
     }
 }

@@ -1,4 +1,4 @@
-//! Bounds what is under way on a stream, in bytes: used by the sender of frames and by their receiver.
+//! Flow control for the append stream, used by both the sender and the receiver.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// What is sent and not answered, in order. One request may always be under way, however large.
+/// The size and send time of each unanswered request, in order. One request may always be in flight, however large.
 pub(crate) struct Budget {
     limit: usize,
     sent: Mutex<VecDeque<(usize, Instant)>>,
@@ -15,33 +15,33 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Lets about `limit` bytes be under way.
+    /// Allows about `limit` bytes in flight.
     pub(crate) fn new(limit: usize) -> Self {
         Self { limit, sent: Mutex::default(), freed: Notify::new() }
     }
 
-    /// Waits until `bytes` more may be under way, and counts them. One task at a time may wait.
+    /// Waits until `bytes` fit, then reserves them. Only one task may wait at a time.
     pub(crate) async fn take(&self, bytes: usize) {
         loop {
             {
                 let mut sent = self.sent.lock();
-                let under_way: usize = sent.iter().map(|(bytes, _)| *bytes).sum();
-                if under_way == 0 || under_way + bytes <= self.limit {
+                let in_flight: usize = sent.iter().map(|(bytes, _)| *bytes).sum();
+                if in_flight == 0 || in_flight + bytes <= self.limit {
                     sent.push_back((bytes, Instant::now()));
                     return;
                 }
             }
-            // A permit that was stored between the check and here is not lost: there is only one waiter.
+            // With a single waiter, `Notify` keeps a wakeup that arrives after the check.
             self.freed.notified().await;
         }
     }
 
-    /// What is under way, in bytes.
-    pub(crate) fn under_way(&self) -> usize {
+    /// The number of bytes in flight.
+    pub(crate) fn in_flight(&self) -> usize {
         self.sent.lock().iter().map(|(bytes, _)| *bytes).sum()
     }
 
-    /// The oldest request is answered. Returns whether there was one.
+    /// Releases the oldest request. Returns `false` if none was in flight.
     pub(crate) fn answered(&self) -> bool {
         let answered = self.sent.lock().pop_front().is_some();
         self.freed.notify_one();
@@ -54,7 +54,7 @@ impl Budget {
     }
 }
 
-/// A task that ends with its owner.
+/// Aborts a task when dropped.
 pub(crate) struct AbortOnDrop(pub(crate) JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -82,7 +82,7 @@ mod tests {
         assert!(budget.answered());
         assert!(budget.take(6).now_or_never().is_some());
         assert!(budget.answered() && budget.answered());
-        assert!(!budget.answered(), "an answer to nothing");
+        assert!(!budget.answered(), "a response without a request");
         assert!(budget.oldest().is_none());
     }
 }

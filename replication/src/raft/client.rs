@@ -1,22 +1,21 @@
-//! This node as the client of its peers, as openraft uses it.
+//! The network client through which openraft sends appends, heartbeats and votes to peers.
 //!
-//! | file | role |
-//! | --- | --- |
-//! | `appends` | the stream of appends, and its answers |
-//! | `search` | where a peer's log stops being this leader's |
-//! | `shared` | what all clients share, and what they note of answers |
-
-mod appends;
-mod search;
-mod shared;
+//! The append stream follows three rules:
+//! - The transport never owns openraft's request stream. That stream holds a lock of the replication task while it
+//!   waits, so a transport that outlived the timeout would block replication until TCP gave up. A separate task
+//!   (`pump`) reads the stream, and is aborted when the responses are dropped.
+//! - Unacknowledged requests are bounded in bytes. One request may always be in flight, however large.
+//! - Opening the stream and each response have a timeout. A silent peer with no outstanding request is just idle.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::Engine;
 use calamus_engine::ids::{RaftId, Term};
+use calamus_engine::{Engine, Vote};
 use calamus_proto::raft::v1 as wire;
+use calamus_proto::raft::v1::append_response;
+use calamus_proto::raft::v1::raft_client::RaftClient;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -28,32 +27,35 @@ use openraft::raft::{
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use tonic::{Code, Status};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
 
-use self::appends::{append_from_wire, append_to_wire};
-use self::search::Search;
-use self::shared::Shared;
-use super::peers::{Lane, PeerError, Peers};
+use super::budget::{AbortOnDrop, Budget};
+use super::peers::{Lane, Peers};
+use super::search::Search;
+use super::snapshot::SeedHolds;
+use super::space::level_of;
 use super::state_machine::Ticket;
-use crate::cluster::trimming::{SeedHold, SeedHolds};
-use crate::openraft_gaps::commit_notes::CommitNotes;
+use crate::openraft_gaps::commit_notes::{CommitNotes, next_request};
 use crate::options::NodeConfig;
-use crate::types::{NodeInfo, RaftLogId, RaftVote, TypeConfig, convert};
+use crate::types::{self, NodeInfo, RaftLogId, RaftVote, TypeConfig};
 
-type C = TypeConfig;
-type Answer = Result<StreamAppendResult<C>, RPCError<C>>;
+pub(super) type RpcError = RPCError<TypeConfig>;
+type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
-/// Makes the clients.
+/// Creates a client for each peer.
 #[derive(Clone)]
 pub struct Network {
-    shared: Arc<Shared>,
+    shared: Arc<ClientContext>,
 }
 
 impl Network {
-    /// On these connections.
+    /// Creates a factory that uses the connections in `peers`.
     #[must_use]
     pub fn new(engine: Engine, peers: Arc<Peers>, config: NodeConfig, holds: SeedHolds, notes: CommitNotes) -> Self {
-        Self { shared: Arc::new(Shared { engine, peers, config, holds, notes }) }
+        Self { shared: Arc::new(ClientContext { engine, peers, config, holds, notes }) }
     }
 
     fn peer(&self, target: u64, node: &NodeInfo, lane: Lane) -> Peer {
@@ -62,7 +64,7 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<C> for Network {
+impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
@@ -78,20 +80,20 @@ impl RaftNetworkFactory<C> for Network {
     }
 }
 
-/// One peer.
+/// The client for one peer.
 pub struct Peer {
-    target: RaftId,
-    /// The lane of append requests; everything else has a fixed one.
+    pub(super) target: RaftId,
+    /// The lane for append requests. All other requests have a fixed lane.
     lane: Lane,
-    shared: Arc<Shared>,
-    /// How often in a row no stream of appends could be opened.
+    pub(super) shared: Arc<ClientContext>,
+    /// The number of consecutive failures to open the append stream.
     failed_opens: u32,
-    /// What is known of the peer's log, so that it need not be searched.
-    search: Search,
+    /// The state of the log matching shortcut.
+    pub(super) search: Search,
 }
 
-/// The pause before a stream is opened again: this much, doubled by each failure, up to the most. openraft's own backoff
-/// holds back requests, and a stream that cannot be opened never asks for one: it was tried thousands of times a second.
+/// The delay before reopening a stream, doubled after each failure. openraft's backoff only delays requests, so without
+/// this a stream that fails to open is retried thousands of times a second.
 const REOPEN_PAUSE: Duration = Duration::from_millis(10);
 const REOPEN_PAUSE_MOST: Duration = Duration::from_millis(160);
 
@@ -102,12 +104,8 @@ fn reopen_pause(failed_opens: u32) -> Duration {
     }
 }
 
-fn unreachable(error: &PeerError) -> RPCError<C> {
-    RPCError::Unreachable(Unreachable::new(error))
-}
-
-/// A peer that refuses us, or cannot be reached, is left alone for a while; anything else is tried again at once.
-fn rpc_error(status: &Status) -> RPCError<C> {
+/// Maps a status to an openraft error. `Unreachable` backs off, whereas `Network` retries at once.
+pub(super) fn rpc_error(status: &Status) -> RpcError {
     match status.code() {
         Code::Cancelled | Code::Unknown | Code::Aborted | Code::DeadlineExceeded => {
             RPCError::Network(NetworkError::from_string(status))
@@ -121,16 +119,20 @@ fn rpc_error(status: &Status) -> RPCError<C> {
 }
 
 impl Peer {
-    fn timeout(&self, action: RPCTypes, timeout: Duration) -> RPCError<C> {
+    pub(super) fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
+        self.shared.peers.client(self.target, lane).map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
+    }
+
+    pub(super) fn timeout(&self, action: RPCTypes, timeout: Duration) -> RpcError {
         RPCError::Timeout(Timeout { action, id: self.shared.peers.this().0, target: self.target.0, timeout })
     }
 
-    async fn limited<T>(
+    pub(super) async fn limited<T>(
         &self,
         action: RPCTypes,
         limit: Duration,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-    ) -> Result<T, RPCError<C>> {
+    ) -> Result<T, RpcError> {
         match tokio::time::timeout(limit, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
@@ -141,29 +143,29 @@ impl Peer {
         }
     }
 
-    /// Refuses to send what a leader sends while this node keeps silent.
-    fn check_silence(&self) -> Result<(), RPCError<C>> {
-        if !self.shared.peers.silence.is_kept() {
+    /// Fails while this leader is silent; see `openraft_gaps::silence`.
+    pub(super) fn check_silence(&self) -> Result<(), RpcError> {
+        if !self.shared.peers.silence.is_active() {
             return Ok(());
         }
         Err(RPCError::Unreachable(Unreachable::from_string("no quorum answers this leader: it keeps silent")))
     }
 
-    fn append_request(&self, request: &AppendEntriesRequest<C>) -> wire::AppendRequest {
+    pub(super) fn append_request(&self, request: &AppendEntriesRequest<TypeConfig>) -> wire::AppendRequest {
         append_to_wire(&self.shared, self.target, request)
     }
 
     async fn ask_for_vote(
         &self,
-        rpc: VoteRequest<C>,
+        rpc: VoteRequest<TypeConfig>,
         pre: bool,
         limit: Duration,
-    ) -> Result<VoteResponse<C>, RPCError<C>> {
-        let mut client = self.shared.peers.client(self.target, Lane::Control).map_err(|e| unreachable(&e))?;
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let mut client = self.client(Lane::Control)?;
         let request = wire::VoteRequest {
             envelope: self.shared.peers.envelope(self.target),
-            vote: Some(convert::vote_to_wire(&rpc.vote)),
-            last_log: rpc.last_log_id.as_ref().map(convert::log_id_to_wire),
+            vote: Some(types::vote_to_wire(&rpc.vote)),
+            last_log: rpc.last_log_id.as_ref().map(types::log_id_to_wire),
             leader_transfer: rpc.leadership_transfer,
         };
         let response = if pre {
@@ -171,31 +173,31 @@ impl Peer {
         } else {
             self.limited(RPCTypes::Vote, limit, client.vote(request)).await?
         };
-        let vote = convert::vote_from_wire(response.vote).map_err(|status| rpc_error(&status))?;
-        let theirs = response.last_log.map(convert::log_id_from_wire);
+        let vote = types::vote_from_wire(response.vote).map_err(|status| rpc_error(&status))?;
+        let theirs = response.last_log.map(types::log_id_from_wire);
         if response.granted && !pre {
             let term = Term(rpc.vote.leader_id.term);
-            let of = |log_id: &Option<RaftLogId>| log_id.as_ref().map(convert::to_log_id);
-            self.shared.peers.heard.voted(self.target, term);
+            let of = |log_id: &Option<RaftLogId>| log_id.as_ref().map(types::to_log_id);
+            self.shared.peers.promises.voted(self.target, term);
             self.shared.peers.ends.voted(term, of(&rpc.last_log_id), self.target, of(&theirs));
         }
         Ok(VoteResponse { vote, vote_granted: response.granted, last_log_id: theirs })
     }
 }
 
-impl RaftNetworkV2<C> for Peer {
+impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = Ticket;
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<C>,
+        rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         self.check_silence()?;
-        let mut client = self.shared.peers.client(self.target, Lane::Control).map_err(|e| unreachable(&e))?;
+        let mut client = self.client(Lane::Control)?;
         let request = self.append_request(&rpc);
         let response = self.limited(RPCTypes::AppendEntries, option.hard_ttl(), client.heartbeat(request)).await?;
-        self.shared.heard(self.target, &response);
+        self.shared.note_response(self.target, &response);
         self.shared.check_denial(self.target, &response)?;
         Ok(match append_from_wire(response)? {
             Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
@@ -208,9 +210,9 @@ impl RaftNetworkV2<C> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Answer>, RPCError<C>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>
     where
-        S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         if self.lane == Lane::Control {
             return stream_append_sequential(self, input, option);
@@ -219,7 +221,7 @@ impl RaftNetworkV2<C> for Peer {
             let mut input = input.fuse();
             let first = match self.search {
                 Search::Over => None,
-                // Steps of a search come at once.
+                // openraft issues search steps without delay, so a timeout means that it is not searching.
                 Search::Begins | Search::Has { .. } => {
                     match tokio::time::timeout(self.shared.config.heartbeat_interval, input.next()).await {
                         Ok(Some(first)) => Some(first),
@@ -244,13 +246,13 @@ impl RaftNetworkV2<C> for Peer {
             let opened = self.open_stream(input).await;
             self.failed_opens = if opened.is_ok() { 0 } else { self.failed_opens.saturating_add(1) };
             let answers = opened?;
-            let timeout = self.timeout(RPCTypes::AppendEntries, answers.limit);
+            let timeout = self.timeout(RPCTypes::AppendEntries, self.shared.config.answer_limit);
             let stream = futures::stream::unfold((answers, timeout), |(mut answers, timeout)| async move {
                 if answers.ended {
                     return None;
                 }
                 let answer = answers.next(&timeout).await?;
-                // After anything but a success the order of what follows means nothing.
+                // Responses after a failure are meaningless.
                 answers.ended = !matches!(answer, Ok(Ok(_)));
                 Some((answer, (answers, timeout)))
             });
@@ -258,26 +260,34 @@ impl RaftNetworkV2<C> for Peer {
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.ask_for_vote(rpc, false, option.soft_ttl()).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.ask_for_vote(rpc, true, option.soft_ttl()).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: RaftVote,
-        snapshot: SnapshotOf<C, Ticket>,
+        snapshot: SnapshotOf<TypeConfig, Ticket>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-        let at_least = snapshot.meta.last_log_id.as_ref().map(convert::to_log_id);
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let at_least = snapshot.meta.last_log_id.as_ref().map(types::to_log_id);
         let Some(at_least) = at_least else {
             return Err(StreamingError::Network(NetworkError::from_string("an empty snapshot is never sent")));
         };
-        // Whoever is seeded goes on from this log id: it must not be purged before that.
+        // Replication resumes from this log id, so it must not be purged.
         let hold = self.shared.holds.hold(at_least);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -287,15 +297,15 @@ impl RaftNetworkV2<C> for Peer {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<C>,
+        req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
-        let mut client = self.shared.peers.client(self.target, Lane::Control).map_err(|e| unreachable(&e))?;
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
+        let mut client = self.client(Lane::Control)?;
         let request = wire::TransferLeaderRequest {
             envelope: self.shared.peers.envelope(self.target),
-            from_leader: Some(convert::vote_to_wire(req.from_leader())),
+            from_leader: Some(types::vote_to_wire(req.from_leader())),
             to_node: *req.to_node_id(),
-            last_log: req.last_log_id().map(convert::log_id_to_wire),
+            last_log: req.last_log_id().map(types::log_id_to_wire),
         };
         let limit = option.soft_ttl();
         let response = self.limited(RPCTypes::TransferLeader, limit, client.transfer_leader(request)).await?;
@@ -305,67 +315,186 @@ impl RaftNetworkV2<C> for Peer {
         Ok(Err(match response.vote {
             Some(vote) => TransferLeaderError::VoteChanged {
                 expected: *req.from_leader(),
-                actual: convert::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?,
+                actual: types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?,
             },
             None => TransferLeaderError::LogNotFlushed {
                 expected: req.last_log_id().copied(),
-                actual: response.last_log.map(convert::log_id_from_wire),
+                actual: response.last_log.map(types::log_id_from_wire),
             },
         }))
     }
 }
 
 impl Peer {
-    /// Whom the peer may seed itself from, best first. This node has all of it, and knows best where it is.
-    fn seed_sources(&self, at_least: calamus_engine::ids::LogId) -> Vec<wire::SeedSource> {
-        let (shared, identity) = (&self.shared, self.shared.engine.identity());
-        let since = tokio::time::Instant::now() - shared.config.election_timeout.end * 2;
-        let mut sources = shared.peers.seed_sources(self.target, at_least, since);
-        let this = wire::SeedSource { raft_id: identity.raft_id.0, name: identity.name, address: identity.advertise };
-        match sources.iter_mut().find(|source| source.raft_id == this.raft_id) {
-            Some(source) => *source = this,
-            None => sources.push(this),
+    /// Opens the append stream and starts sending `input`.
+    async fn open_stream<S>(&self, input: S) -> Result<AppendResponses, RpcError>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        self.check_silence()?;
+        let mut client = self.client(Lane::Data)?;
+        let (sender, receiver) = mpsc::channel(4);
+        let budget = Arc::new(Budget::new(self.shared.config.unacknowledged_bytes));
+        let pump = pump(input, sender, Arc::clone(&budget), Arc::clone(&self.shared), self.target);
+        let pump = AbortOnDrop(tokio::spawn(pump));
+        let limit = self.shared.config.connect_limit + self.shared.config.answer_limit;
+        let call = client.append(ReceiverStream::new(receiver));
+        let responses = self.limited(RPCTypes::AppendEntries, limit, call).await?;
+        let (target, shared) = (self.target, Arc::clone(&self.shared));
+        Ok(AppendResponses { target, shared, responses, budget, _pump: pump, ended: false })
+    }
+}
+
+fn append_to_wire(
+    shared: &ClientContext,
+    target: RaftId,
+    request: &AppendEntriesRequest<TypeConfig>,
+) -> wire::AppendRequest {
+    let previous = request.prev_log_id.as_ref().map(types::to_log_id);
+    wire::AppendRequest {
+        envelope: shared.peers.envelope(target),
+        vote: Some(types::vote_to_wire(&request.vote)),
+        previous: previous.map(types::plain_log_id_to_wire),
+        previous_chain: previous.and_then(|log_id| shared.engine.chain_at(log_id.index)),
+        frames: request
+            .entries
+            .iter()
+            .map(|entry| types::frame_to_wire(entry.frame.as_ref().expect("entries are read from the journal")))
+            .collect(),
+        committed: request.leader_commit.as_ref().map(types::log_id_to_wire),
+    }
+}
+
+async fn pump<S>(
+    input: S,
+    sender: mpsc::Sender<wire::AppendRequest>,
+    budget: Arc<Budget>,
+    shared: Arc<ClientContext>,
+    target: RaftId,
+) where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+{
+    let wanted = shared.notes.of(target);
+    let mut input = input.fuse();
+    while let Some(request) = next_request(&mut input, &wanted).await {
+        let message = append_to_wire(&shared, target, &request);
+        let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
+        drop(request);
+        budget.take(bytes).await;
+        if shared.peers.silence.is_active() {
+            return;
         }
-        sources
+        if sender.send(message).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// A peer's responses, in request order.
+struct AppendResponses {
+    target: RaftId,
+    shared: Arc<ClientContext>,
+    responses: Streaming<wire::AppendResponse>,
+    budget: Arc<Budget>,
+    _pump: AbortOnDrop,
+    /// Set after the first failure.
+    ended: bool,
+}
+
+impl AppendResponses {
+    async fn next(&mut self, timeout: &RpcError) -> Option<AppendResult> {
+        let limit = self.shared.config.answer_limit;
+        loop {
+            let next = tokio::time::timeout(limit, self.responses.message()).await;
+            let Ok(next) = next else {
+                let silent = self.shared.peers.silence.is_active();
+                if silent || self.budget.oldest().is_some_and(|sent| sent.elapsed() >= limit) {
+                    return Some(Err(timeout.clone()));
+                }
+                continue;
+            };
+            return match next {
+                Ok(None) => None,
+                Ok(Some(response)) if self.budget.answered() => {
+                    self.shared.note_response(self.target, &response);
+                    self.shared.note_promise(self.target, &response);
+                    if let Err(denial) = self.shared.check_denial(self.target, &response) {
+                        return Some(Err(denial));
+                    }
+                    Some(append_from_wire(response))
+                }
+                Ok(Some(_)) => Some(Err(rpc_error(&Status::data_loss("a response without a request")))),
+                Err(status) => {
+                    if status.code() == Code::ResourceExhausted {
+                        tracing::warn!(peer = %self.target, why = status.message(), "a peer has no space for frames");
+                        self.shared.peers.spaces.refused(self.target.0);
+                    }
+                    Some(Err(rpc_error(&status)))
+                }
+            };
+        }
+    }
+}
+
+pub(super) fn append_from_wire(response: wire::AppendResponse) -> AppendResult {
+    Ok(match response.result {
+        Some(append_response::Result::Matching(matching)) => Ok(matching.log_id.map(types::log_id_from_wire)),
+        Some(append_response::Result::Conflict(log_id)) => {
+            Err(StreamAppendError::Conflict(types::log_id_from_wire(log_id)))
+        }
+        Some(append_response::Result::HigherVote(vote)) => {
+            Err(StreamAppendError::HigherVote(types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?))
+        }
+        None => return Err(rpc_error(&Status::data_loss("an answer without a result"))),
+    })
+}
+
+/// The state that all peer clients share.
+pub(super) struct ClientContext {
+    pub(super) engine: Engine,
+    pub(super) peers: Arc<Peers>,
+    pub(super) config: NodeConfig,
+    pub(super) holds: SeedHolds,
+    pub(super) notes: CommitNotes,
+}
+
+impl ClientContext {
+    /// Records the space level and log position that a response reports.
+    pub(super) fn note_response(&self, peer: RaftId, response: &wire::AppendResponse) {
+        self.peers.spaces.record(peer.0, level_of(response.space_level));
+        if let Some(append_response::Result::Matching(matching)) = &response.result {
+            let matching = matching.log_id.map(types::plain_log_id_from_wire);
+            self.peers.positions.record(peer, matching, tokio::time::Instant::now());
+        }
     }
 
-    /// Tells the peer to seed itself, and waits as long as it makes progress.
-    async fn instruct(
-        &self,
-        vote: RaftVote,
-        at_least: calamus_engine::ids::LogId,
-        hold: &SeedHold,
-    ) -> Result<SnapshotResponse<C>, RPCError<C>> {
-        let shared = &self.shared;
-        let mut client = shared.peers.client(self.target, Lane::Data).map_err(|e| unreachable(&e))?;
-        let request = wire::InstallSnapshotRequest {
-            envelope: shared.peers.envelope(self.target),
-            vote: Some(convert::vote_to_wire(&vote)),
-            at_least: Some(convert::plain_log_id_to_wire(at_least)),
-            sources: self.seed_sources(at_least),
-        };
-        let limit = shared.config.seed_stall_limit;
-        let call = client.install_snapshot(request);
-        let mut progress = self.limited(RPCTypes::InstallSnapshot, limit, call).await?;
-        loop {
-            let next = tokio::time::timeout(limit, progress.message()).await;
-            let message = match next {
-                Err(_) => return Err(self.timeout(RPCTypes::InstallSnapshot, limit)),
-                // Never at once: the next try starts a whole seeding.
-                Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::from_string(status))),
-                Ok(Ok(None)) => {
-                    return Err(RPCError::Unreachable(Unreachable::from_string("the seeding ended without a result")));
-                }
-                Ok(Ok(Some(message))) => message,
-            };
-            if message.vote.is_some() {
-                if let Some(installed) = message.installed {
-                    hold.reached(convert::plain_log_id_from_wire(installed));
-                }
-                let vote = convert::vote_from_wire(message.vote).map_err(|status| rpc_error(&status))?;
-                return Ok(SnapshotResponse::new(vote));
-            }
+    /// This node's vote, if it voted for itself. That is the case while it leads.
+    pub(super) fn own_vote(&self) -> Option<Vote> {
+        self.engine.vote().filter(|vote| vote.node == Some(self.peers.this()))
+    }
+
+    /// Records that the peer has acknowledged an entry as durable.
+    pub(super) fn note_promise(&self, peer: RaftId, response: &wire::AppendResponse) {
+        if let Some(append_response::Result::Matching(matching)) = &response.result
+            && let (Some(vote), Some(matched)) = (self.own_vote(), matching.log_id)
+        {
+            let matched = types::plain_log_id_from_wire(matched);
+            self.peers.promises.acknowledged(peer, vote.term, matched, self.engine.applied().log_id);
         }
+    }
+
+    /// Rejects a conflict at an entry that the peer has acknowledged. openraft assumes that this cannot happen.
+    pub(super) fn check_denial(&self, peer: RaftId, response: &wire::AppendResponse) -> Result<(), RpcError> {
+        let Some(append_response::Result::Conflict(missing)) = &response.result else { return Ok(()) };
+        let missing = types::plain_log_id_from_wire(*missing);
+        let denied = |vote: Vote| self.peers.promises.is_denied(peer, vote.term, missing);
+        if !self.own_vote().is_some_and(denied) {
+            return Ok(());
+        }
+        Err(rpc_error(&Status::data_loss(format!(
+            "{peer} denies the entry {missing}, which it has acknowledged in this term: its directory was put back to an \
+             earlier state; wipe it, and let it join again"
+        ))))
     }
 }
 
@@ -375,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_is_gone_is_tried_at_once_then_less_and_less_often() {
+    fn reopening_backs_off_exponentially() {
         let pauses: Vec<u128> = (0..8).map(|failed| reopen_pause(failed).as_millis()).collect();
         assert_eq!(pauses, [0, 10, 20, 40, 80, 160, 160, 160]);
         assert_eq!(reopen_pause(u32::MAX), REOPEN_PAUSE_MOST);

@@ -1,8 +1,11 @@
-//! The consensus core, behind plain types: the only file that calls openraft's `Raft` for this node's own sake (the
-//! service calls it for the peers'). Everything generic of openraft is compiled with this crate and nowhere else.
+//! The handle to the running openraft instance.
+//!
+//! [`Core`] wraps openraft's generic API in plain types, so that it is compiled only in this crate. It also holds the
+//! state that the background tasks share. The write path is `propose`, in the implementation of [`Consensus`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,77 +13,95 @@ use std::time::Duration;
 use calamus_engine::ids::{LogId, LogIndex, RaftId, Term};
 use calamus_engine::journal::frame::Payload;
 use calamus_engine::{Engine, SpaceLevel};
+use calamus_proto::raft::v1 as wire;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, LinearizerOption, Raft, RaftState, ServerState};
-use tokio::sync::{Mutex, Notify, oneshot, watch};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
+use tonic::Code;
 
 use super::client::Network;
 use super::freshness::Freshness;
-use super::log_store::{Early, LogStore, SwitchGate};
-use super::peers::Peers;
-use super::space::QuorumSpace;
+use super::log_store::{LogStore, SwitchGate};
+use super::peers::{Lane, Peers};
+use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason};
 use super::vote_saves::VoteSaves;
-use crate::cluster::membership::removal;
-use crate::consensus::{Proposed, ReadIndexError};
+use crate::consensus::{Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError};
+use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::openraft_gaps::read_index::{Deposed, Rounds};
 use crate::options::{NodeConfig, openraft_config};
-use crate::types::convert::to_log_id;
 use crate::types::{
-    CommittedLeaderId, Membership, Outcome, Proposal, RaftVote, Responder, StoredMembership, TypeConfig, WriteResult,
+    self, ApplyOutcome, CommittedLeaderId, Membership, Proposal, RaftVote, Responder, StoredMembership, TypeConfig,
+    WriteResult, to_log_id,
 };
 
-/// How long the end of the core is waited for.
+/// How long shutdown waits for openraft to stop.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(5);
 
-/// A handle of the running consensus.
+/// A handle to the running consensus. Clones share it.
 #[derive(Clone)]
-pub struct Core {
+pub struct Core(Arc<CoreState>);
+
+impl Deref for Core {
+    type Target = CoreState;
+
+    fn deref(&self) -> &CoreState {
+        &self.0
+    }
+}
+
+pub struct CoreState {
     /// This node's raft id.
     id: u64,
-    /// Where others reach this node, as it says itself; the membership may not know yet.
+    /// This node's advertised address. The membership may still have an older one.
     pub(crate) own_address: Arc<str>,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) applied: watch::Sender<Option<LogId>>,
     pub(crate) stop: StopReason,
-    /// No proposal is taken while it is set: the disk hangs, or the node hands over.
-    pub(crate) refuse: Arc<AtomicBool>,
-    /// Something happened that leadership must be confirmed again for.
-    pub(crate) doubt: Arc<Notify>,
-    pub(crate) config: Arc<NodeConfig>,
+    /// Set while proposals are refused, because the disk hangs or leadership is being transferred.
+    pub(crate) refusing: AtomicBool,
+    /// Wakes the task that confirms leadership by a quorum round.
+    pub(crate) recheck_leadership: Arc<Notify>,
+    /// The confirmed leadership, published by `cluster::leadership`.
+    leadership: watch::Receiver<Leadership>,
+    pub(crate) config: NodeConfig,
     /// Held while this node changes the membership.
-    pub(crate) changing: Arc<Mutex<()>>,
-    /// When this node last knew that it was up to date.
-    pub(crate) freshness: Arc<Freshness>,
-    /// How long this node's votes take to be saved.
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
+    /// When this node was last known to be up to date.
+    pub(crate) freshness: Freshness,
+    pub(crate) leader_contact: LeaderContact,
+    pub(crate) seed_holds: SeedHolds,
+    pub(crate) commit_notes: CommitNotes,
     pub(crate) vote_saves: VoteSaves,
-    rounds: Arc<Rounds>,
+    rounds: Arc<Rounds<Peers>>,
     pub(crate) peers: Arc<Peers>,
-    /// This node was told that it is not a member any more.
-    removed: Arc<AtomicBool>,
+    /// Set once this node has learned that it is no longer a member.
+    removed: AtomicBool,
 }
 
-/// Where a node stands, by its own metrics. Leading here means elected, not yet confirmed.
+/// The role that openraft's metrics report. An elected leader is not necessarily confirmed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum RaftRole {
     Elected { term: Term },
     Following { term: Term, leader: Option<u64> },
     Stopped { why: String },
 }
 
-/// What a read point is made of, as the core has it at one moment.
-struct Leading {
+/// The inputs of a read index, taken from openraft's state in one atomic step.
+struct LeaderState {
     vote: RaftVote,
     point: Option<LogId>,
     voter_sets: Vec<BTreeSet<u64>>,
 }
 
-impl Leading {
+impl LeaderState {
     fn of(state: &RaftState<TypeConfig>, this: u64) -> Option<Self> {
         let vote = *state.vote_ref();
         if !vote.committed || vote.leader_id.voted_for != this || state.server_state != ServerState::Leader {
@@ -96,9 +117,9 @@ impl Leading {
     }
 }
 
-/// A member as the leader sees it.
+/// The leader's view of a member's replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct PeerProgress {
     pub matched: Option<LogIndex>,
     pub last_answer: Option<Duration>,
 }
@@ -107,45 +128,51 @@ impl Core {
     /// Starts the consensus on an engine.
     pub(crate) async fn start(
         engine: &Engine,
-        config: &NodeConfig,
-        network: Network,
-        peers: Arc<Peers>,
-        stop: StopReason,
+        config: NodeConfig,
+        leadership: watch::Receiver<Leadership>,
     ) -> Result<Self, String> {
         let identity = engine.identity();
+        let peers =
+            Arc::new(Peers::new(identity.cluster_id, identity.raft_id, config.connect_limit, config.reach.clone()));
+        let (holds, notes, stop) = (SeedHolds::default(), CommitNotes::default(), StopReason::default());
+        let network = Network::new(engine.clone(), Arc::clone(&peers), config.clone(), holds.clone(), notes.clone());
         peers.spaces.set_own(engine.space());
-        let options = openraft_config(config, &identity.cluster_id.to_string()).map_err(|error| error.to_string())?;
+        let options = openraft_config(&config, &identity.cluster_id.to_string()).map_err(|error| error.to_string())?;
         let applied = watch::Sender::new(engine.applied().log_id);
         let gate = SwitchGate::default();
-        let log_store = LogStore::new(engine.clone(), gate.clone(), Early::of(config));
-        let vote_saves = log_store.vote_saves().clone();
+        let log_store = LogStore::new(engine.clone(), gate.clone(), config.fail_points());
+        let vote_saves = log_store.vote_saves.clone();
         let machine = StateMachine::new(engine.clone(), applied.clone(), gate, stop.clone());
         let raft = Raft::new(identity.raft_id.0, Arc::new(options), network, log_store, machine)
             .await
             .map_err(|error| error.to_string())?;
-        Ok(Self {
+        Ok(Self(Arc::new(CoreState {
             id: identity.raft_id.0,
             own_address: identity.advertise.into(),
             raft,
             applied,
             stop,
-            refuse: Arc::default(),
-            doubt: Arc::default(),
-            config: Arc::new(config.clone()),
-            freshness: Arc::default(),
+            refusing: AtomicBool::new(false),
+            recheck_leadership: Arc::default(),
+            leadership,
+            freshness: Freshness::default(),
+            leader_contact: LeaderContact::default(),
+            seed_holds: holds,
+            commit_notes: notes,
             vote_saves,
-            changing: Arc::default(),
-            rounds: Arc::new(Rounds::new(Arc::clone(&peers), config.election_timeout.start)),
+            membership_lock: tokio::sync::Mutex::default(),
+            rounds: Arc::new(Rounds::new(identity.raft_id.0, Arc::clone(&peers), config.election_timeout.start)),
+            config,
             peers,
-            removed: Arc::default(),
-        })
+            removed: AtomicBool::new(false),
+        })))
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Why the core does not run any more, or is not relied on any more: see [`Self::shutdown`].
+    /// The reason why the core has stopped or was asked to stop, if any.
     fn ended(&self) -> Option<String> {
         if let Some(why) = self.stop.get() {
             return Some(why);
@@ -155,19 +182,39 @@ impl Core {
         Some(fatal.to_string())
     }
 
-    /// Where this node stands now.
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn role(&self) -> RaftRole {
         if let Some(why) = self.ended() {
-            return Standing::Stopped { why };
+            return RaftRole::Stopped { why };
         }
         let server = self.raft.server_metrics();
         let server = server.borrow_watched();
         let term = Term(server.vote.leader_id.term);
         let own = server.vote.committed && server.vote.leader_id.voted_for == server.id;
         if own && server.state == ServerState::Leader {
-            return Standing::Elected { term };
+            return RaftRole::Elected { term };
         }
-        Standing::Following { term, leader: server.current_leader.filter(|leader| *leader != server.id) }
+        RaftRole::Following { term, leader: server.current_leader.filter(|leader| *leader != server.id) }
+    }
+
+    pub(crate) fn is_elected(&self) -> bool {
+        matches!(self.role(), RaftRole::Elected { .. })
+    }
+
+    /// The leader, if known. It may be this node.
+    pub(crate) fn leader(&self) -> Option<LeaderInfo> {
+        match self.role() {
+            RaftRole::Elected { term } => self.leader_info(term, self.id),
+            RaftRole::Following { term, leader } => self.leader_info(term, leader?),
+            RaftRole::Stopped { .. } => None,
+        }
+    }
+
+    /// Describes member `id` as the leader of `term`.
+    pub(crate) fn leader_info(&self, term: Term, id: u64) -> Option<LeaderInfo> {
+        let membership = self.membership();
+        let node = membership.get_node(&id)?;
+        let address = self.peers.address_book.of(RaftId(id)).unwrap_or_else(|| node.address.clone());
+        Some(LeaderInfo { raft_id: RaftId(id), name: node.name.clone(), address, term })
     }
 
     /// The term of this node's vote.
@@ -175,7 +222,7 @@ impl Core {
         Term(self.raft.server_metrics().borrow_watched().vote.leader_id.term)
     }
 
-    /// Waits for the next change of role, vote, leader or membership; `false` when there will be none.
+    /// Waits for a change of role, vote, leader or membership. Returns `false` if openraft has shut down.
     pub(crate) async fn changed(&self, seen: &mut ServerWatch) -> bool {
         seen.0.changed().await.is_ok()
     }
@@ -190,15 +237,23 @@ impl Core {
         while self.ended().is_none() {
             tokio::select! {
                 more = self.changed(&mut seen) => if !more { return },
-                () = self.stop.given() => return,
+                () = self.stop.wait() => return,
             }
         }
     }
 
-    /// Whether this node leads for certain: it is elected, and a quorum answered it within an election timeout, or it is
-    /// one by itself. A core that hangs goes on showing itself as elected.
+    /// Waits for `pause`. Returns `false` if the core stops first, which ends the loop of a background task.
+    pub(crate) async fn runs_after(&self, pause: impl Future) -> bool {
+        tokio::select! {
+            _ = pause => true,
+            () = self.stopped() => false,
+        }
+    }
+
+    /// Whether this node is elected and either is the only voter or had a response from a quorum within an election
+    /// timeout. The role alone is not enough, because a blocked core keeps reporting itself as elected.
     pub(crate) fn leads_a_quorum(&self) -> bool {
-        if !matches!(self.standing(), Standing::Elected { .. }) {
+        if !self.is_elected() {
             return false;
         }
         let metrics = self.metrics();
@@ -206,18 +261,18 @@ impl Core {
         alone || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < self.config.election_timeout.end)
     }
 
-    /// The members as this node knows them, committed or not.
+    /// The newest membership, which may be uncommitted.
     pub(crate) fn membership(&self) -> Arc<StoredMembership> {
         Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    /// The newest membership and where it stands, as the core has it now; the metrics may be older.
+    /// Like [`Self::membership`], but read from openraft's state, because the metrics may lag.
     pub(crate) async fn effective_membership(&self) -> Result<Arc<StoredMembership>, String> {
         let effective = self.raft.with_raft_state(|state| Arc::clone(state.membership_state.effective())).await;
         effective.map_err(|fatal| fatal.to_string())
     }
 
-    /// Where the committed membership stands, if it does not name `id`.
+    /// The log id of the committed membership, if that membership does not contain `id`.
     pub(crate) fn missing_in_committed(&self, id: u64) -> Option<LogId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -226,68 +281,40 @@ impl Core {
         committed.get_node(&id).is_none().then_some(as_of)
     }
 
-    /// Whether the newest membership that this node knows to be committed names it.
+    /// Whether the committed membership contains this node.
     pub(crate) fn is_committed_member(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.committed_membership_config.get_node(&self.id).is_some()
     }
 
-    /// Whether this node's own newest membership names it, and is older than one that does not.
+    /// Whether a removal notice is credible: the local membership contains this node and is older than `as_of`.
     pub(crate) fn believes_removal(&self, as_of: LogId) -> bool {
         let own = self.membership();
         let older = own.log_id().as_ref().is_none_or(|log_id| to_log_id(log_id) < as_of);
         older && own.get_node(&self.id).is_some()
     }
 
-    /// From here on this node stands for election, if it hears of no leader.
-    pub(crate) fn stand(&self) {
-        self.raft.runtime_config().elect(true);
+    /// Marks this node as removed from the cluster, so that it starts no more elections. Returns `true` the first time.
+    pub(crate) fn leave(&self) -> bool {
+        let first = !self.removed.swap(true, Ordering::AcqRel);
+        self.raft.runtime_config().elect(false);
+        first
     }
 
-    /// Stands for no election any more: this node was taken out of the cluster.
-    pub(crate) fn leave(&self) {
-        if !self.removed.swap(true, Ordering::AcqRel) {
-            tracing::error!("{}", removal::text(RaftId(self.id)));
-            self.raft.runtime_config().elect(false);
-        }
-    }
-
-    /// Whether this node was taken out of the cluster, and knows it.
     pub(crate) fn was_removed(&self) -> bool {
         self.removed.load(Ordering::Acquire)
     }
 
-    /// See [`crate::consensus::Consensus::propose`].
-    pub(crate) fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed> {
-        let (sender, receiver) = oneshot::channel();
-        if self.refuse.load(Ordering::Acquire) {
-            let why = "this node takes no proposals: its disk hangs, or it hands leadership over".to_owned();
-            drop(sender.send(Proposed::Refused { why }));
-            return receiver;
-        }
-        let doubt = Arc::clone(&self.doubt);
-        let responder = Responder::new(move |result: WriteResult| {
-            let proposed = proposed(result);
-            if !matches!(proposed, Proposed::Applied { .. }) {
-                doubt.notify_one();
-            }
-            drop(sender.send(proposed));
-        });
-        let leader = CommittedLeaderId::new(term.0);
-        let request = self.raft.write(Proposal(payload)).responder(responder).with_leader(leader);
-        // Queues at the first poll: the channel holds far more than the merger lets be in flight. Were it full, or the
-        // core gone, the request is dropped and with it the sender: unknown.
-        let queued = tokio::task::unconstrained(request.into_future()).now_or_never();
-        if !matches!(queued, Some(Ok(()))) {
-            self.doubt.notify_one();
-        }
-        receiver
+    /// Stops or resumes accepting proposals. Either way, leadership must be confirmed again.
+    pub(crate) fn refuse_proposals(&self, on: bool) {
+        self.refusing.store(on, Ordering::Release);
+        self.recheck_leadership.notify_one();
     }
 
-    /// One quorum round begun now, by this node as the leader of `term`: see [`crate::openraft_gaps::read_index`]. Takes as long as the
-    /// longest election timeout at most.
-    pub(crate) async fn lead_read_index(&self, term: Option<Term>) -> Result<LogId, ReadIndexError> {
+    /// Runs a new quorum round as the leader of `term` and returns the read index; see [`crate::openraft_gaps::read_index`]. Times out
+    /// after the maximum election timeout.
+    pub(crate) async fn leader_read_index(&self, term: Option<Term>) -> Result<LogId, ReadIndexError> {
         let limit = self.config.election_timeout.end;
         let round = self.round(term, Instant::now() + limit);
         tokio::time::timeout(limit, round).await.map_err(|_| ReadIndexError::Timeout { waited: limit })?
@@ -296,28 +323,28 @@ impl Core {
     async fn round(&self, term: Option<Term>, deadline: Instant) -> Result<LogId, ReadIndexError> {
         let not_leading = || ReadIndexError::NotLeading { leader: None };
         let this = self.id;
-        let leading = self.raft.with_raft_state(move |state| Leading::of(state, this)).await;
+        let leading = self.raft.with_raft_state(move |state| LeaderState::of(state, this)).await;
         let leading = leading.map_err(|fatal| ReadIndexError::Stopped { why: fatal.to_string() })?;
-        let Some(Leading { vote, point, voter_sets }) = leading else { return Err(not_leading()) };
+        let Some(LeaderState { vote, point, voter_sets }) = leading else { return Err(not_leading()) };
         if term.is_some_and(|term| term.0 != vote.leader_id.term) {
             return Err(not_leading());
         }
-        if !self.config.reads_without_quorum() {
+        if !self.config.fail_points().is_set("read_index_without_quorum") {
             self.rounds.confirm(vote, &voter_sets, deadline).await.map_err(|Deposed| not_leading())?;
         }
         Ok(point.expect("a leader has at least its own first entry"))
     }
 
-    /// Whether openraft takes proposals of this leader: it refuses them while it has not heard of a quorum for an
-    /// election timeout. Asks the quorum if that is so.
-    pub(crate) async fn takes_proposals(&self) -> bool {
-        // What openraft looks at when a proposal comes: how old the newest answer of a quorum is.
-        let heard = self.raft.get_read_linearizer(LinearizerOption::new(None, true));
-        matches!(tokio::time::timeout(self.config.election_timeout.end, heard).await, Ok(Ok(_)))
+    /// Whether openraft accepts proposals. It refuses them after an election timeout without a response from a quorum.
+    /// In that case this call contacts the quorum first.
+    pub(crate) async fn accepts_proposals(&self) -> bool {
+        // This checks the same lease that openraft checks for a proposal.
+        let lease = self.raft.get_read_linearizer(LinearizerOption::new(None, true));
+        matches!(tokio::time::timeout(self.config.election_timeout.end, lease).await, Ok(Ok(_)))
     }
 
     /// Waits until `log_id` is applied on this node.
-    pub(crate) async fn wait_applied(&self, log_id: LogId, limit: Duration) -> Result<(), ReadIndexError> {
+    pub(crate) async fn wait_applied_within(&self, log_id: LogId, limit: Duration) -> Result<(), ReadIndexError> {
         if self.applied.borrow().is_some_and(|applied| applied.index >= log_id.index) {
             return Ok(());
         }
@@ -334,98 +361,205 @@ impl Core {
         }
     }
 
-    /// How long ago this node knew that it was up to date; `None` if it never did.
+    /// The time since this node was last known to be up to date; `None` if it never was.
     pub(crate) fn age(&self) -> Option<Duration> {
-        let answered = match self.standing() {
-            Standing::Elected { .. } => self.metrics().last_quorum_acked.map(|acked| acked.elapsed()),
-            Standing::Following { .. } | Standing::Stopped { .. } => None,
+        let answered = match self.role() {
+            RaftRole::Elected { .. } => self.metrics().last_quorum_acked.map(|acked| acked.elapsed()),
+            RaftRole::Following { .. } | RaftRole::Stopped { .. } => None,
         };
-        let before = |age| Instant::now().checked_sub(age).map(|acked| self.peers.credit.before(acked));
+        let before = |age| Instant::now().checked_sub(age).map(|acked| self.peers.ack_skew.before(acked));
         let answered = answered.map(|age| age + before(age).unwrap_or_default());
-        // Whom no quorum has answered yet still has what it knew before it was elected.
-        let heard = self.freshness.newest().map(|fresh| fresh.elapsed());
-        answered.into_iter().chain(heard).min()
+        // A new leader without a quorum response falls back on its age as a follower.
+        let as_follower = self.freshness.newest().map(|fresh| fresh.elapsed());
+        answered.into_iter().chain(as_follower).min()
     }
 
-    /// The log id that the newest declared snapshot stands for.
+    /// The log id of the newest declared snapshot.
     pub(crate) fn declared_snapshot(&self) -> Option<LogId> {
         self.metrics().snapshot.as_ref().map(to_log_id)
     }
 
-    /// Tells openraft of a finished checkpoint, and waits until it knows.
+    /// Declares a finished checkpoint as openraft's snapshot, and waits until openraft reports it.
     pub(crate) async fn declare_snapshot(&self, checkpointed: LogId) -> Result<(), String> {
         self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
         let known = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index() >= checkpointed.index.0)
         };
-        // Not in time: the next round tries again. openraft leaves out a trigger while it builds.
+        // openraft ignores the trigger while it builds a snapshot. After a timeout, the next trimming pass retries.
         let _ = self.raft.wait(Some(Duration::from_secs(2))).metrics(known, "checkpoint declared").await;
         Ok(())
     }
 
-    /// Lets openraft purge up to and with `upto`.
+    /// Allows openraft to purge up to and including `upto`.
     pub(crate) async fn purge(&self, upto: LogIndex) -> Result<(), String> {
         self.raft.trigger().purge_log(upto.0).await.map_err(|error| error.to_string())
     }
 
-    /// How far each member but this one is, as the leader.
-    pub(crate) fn progress(&self, id: u64) -> Progress {
+    /// The progress of member `id`. Only a leader has this information.
+    pub(crate) fn progress(&self, id: u64) -> PeerProgress {
         let metrics = self.metrics();
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
         let answered = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        Progress {
+        PeerProgress {
             matched: matched.map(|log_id| LogIndex(log_id.index())),
             last_answer: answered.map(|at| at.elapsed()),
         }
     }
 
-    /// The last log index of this node.
     pub(crate) fn last_log_index(&self) -> Option<LogIndex> {
         self.metrics().last_log_index.map(LogIndex)
     }
 
-    /// Hands leadership to `to` and waits until this node does not lead any more.
+    /// Transfers leadership to `to` and waits until another node leads.
     pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())?;
-        self.doubt.notify_one();
+        self.recheck_leadership.notify_one();
         let id = self.metrics().id;
         let moved = |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader.is_some_and(|leader| leader != id);
         let waited = self.raft.wait(Some(limit)).metrics(moved, "leadership handed over").await;
         waited.map(|_| ()).map_err(|error| error.to_string())
     }
 
-    /// The voter that leadership may move to: answered the newest heartbeats and, of those, holds the most.
+    /// Tries to transfer leadership to `to`, for one election timeout. A failure is only logged.
+    pub(crate) async fn try_transfer(self, to: u64) {
+        if let Err(error) = self.transfer(to, self.config.election_timeout.end).await {
+            tracing::warn!(error, "leadership was not handed over");
+        }
+    }
+
+    /// The best voter to transfer leadership to.
     pub(crate) fn successor(&self) -> Option<u64> {
-        let metrics = self.metrics();
-        let fresh = self.config.heartbeat_interval * 3;
-        metrics
-            .membership_config
-            .voter_ids()
-            .filter(|id| *id != metrics.id)
+        self.best_voter(|_, _| true)
+    }
+
+    /// Among the other voters that responded recently and are `eligible`, the one with the longest matching log.
+    fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
+        let (metrics, fresh) = (self.metrics(), self.config.heartbeat_interval * 3);
+        let others = metrics.membership_config.voter_ids().filter(|id| *id != self.id);
+        others
             .map(|id| (self.progress(id), id))
-            .filter(|(progress, _)| progress.last_answer.is_some_and(|age| age <= fresh))
+            .filter(|(progress, id)| progress.last_answer.is_some_and(|age| age <= fresh) && eligible(*id, *progress))
             .max_by_key(|(progress, id)| (progress.matched, *id))
             .map(|(_, id)| id)
     }
 
-    /// A voter that is not short of space and could lead at once, if there is one.
-    pub(crate) fn successor_with_room(&self) -> Option<u64> {
+    /// The best successor among the voters that have enough free space and little lag.
+    pub(crate) fn successor_with_space(&self) -> Option<u64> {
         let last = self.last_log_index()?.0;
-        let fresh = self.config.heartbeat_interval * 3;
-        let could = |id: &u64| {
-            let progress = self.progress(*id);
-            let matched = progress.matched.map_or(0, |matched| matched.0);
-            progress.last_answer.is_some_and(|age| age <= fresh)
-                && last.saturating_sub(matched) <= self.config.promotion_lag_entries
-                && self.peers.spaces.level(*id, fresh) == Some(SpaceLevel::Normal)
-        };
-        let metrics = self.metrics();
-        let others = metrics.membership_config.voter_ids().filter(|id| *id != self.id);
-        others.filter(could).max_by_key(|id| (self.progress(*id).matched, *id))
+        self.best_voter(|id, progress| {
+            last.saturating_sub(progress.matched.map_or(0, |matched| matched.0)) <= self.config.promotion_lag_entries
+                && self.peers.spaces.level(id, self.config.heartbeat_interval * 3) == Some(SpaceLevel::Normal)
+        })
     }
 
-    /// Which transactions the disks of a quorum take.
-    pub(crate) fn quorum_space(&self) -> QuorumSpace {
+    /// Asks the leader for a read index.
+    async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
+        let (to, limit) = (leader.raft_id, self.config.election_timeout.end);
+        let unreachable = |why: &str| ReadIndexError::Unreachable { leader: leader.clone(), why: why.to_owned() };
+        let mut client = self.peers.client(to, Lane::Control).map_err(|error| unreachable(&error.to_string()))?;
+        let request = wire::ReadIndexRequest { envelope: self.peers.envelope(to) };
+        match tokio::time::timeout(limit, client.read_index(request)).await {
+            Ok(Ok(response)) => {
+                let read = response.into_inner().read_log_id.map(types::plain_log_id_from_wire);
+                read.ok_or_else(|| unreachable("its response has no log id"))
+            }
+            Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
+                self.peers.note_refusal(&status);
+                Err(ReadIndexError::NotLeading { leader: self.leader().filter(|now| now.raft_id != to) })
+            }
+            Ok(Err(status)) => Err(unreachable(status.message())),
+            Err(_) => Err(ReadIndexError::Timeout { waited: limit }),
+        }
+    }
+
+    /// Makes this node, whose log is empty, the only voter of a new cluster.
+    pub(crate) async fn initialize(&self, membership: &Membership) -> Result<(), String> {
+        let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
+        self.raft.initialize(nodes).await.map_err(|error| error.to_string())
+    }
+
+    /// Stops the consensus. It counts as stopped immediately. If a hung disk blocks openraft, the wait times out.
+    pub(crate) async fn shutdown(&self, why: &str) {
+        self.stop.set(why);
+        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "the consensus failed during shutdown"),
+            Err(_) => tracing::error!("the consensus cannot shut down: a disk operation hangs"),
+        }
+    }
+}
+
+/// Watches the metrics that rarely change. The full metrics change with every entry.
+pub(crate) struct ServerWatch(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
+
+fn proposed(result: WriteResult) -> Proposed {
+    match result {
+        Ok(response) => {
+            Proposed::Applied { log_id: to_log_id(&response.log_id), void: response.data == ApplyOutcome::Void }
+        }
+        // openraft returns this error only before the entry has a log id.
+        Err(ClientWriteError::ForwardToLeader(forward)) => Proposed::Refused { why: format!("{:?}", forward.reason) },
+        Err(error) => Proposed::Unknown { why: error.to_string() },
+    }
+}
+
+/// How long a read waits for its read index to be applied.
+const APPLY_LIMIT: Duration = Duration::from_secs(10);
+
+impl Consensus for Core {
+    fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed> {
+        let (sender, receiver) = oneshot::channel();
+        if self.refusing.load(Ordering::Acquire) {
+            let why = "this node accepts no proposals: its disk hangs, or it is transferring leadership".to_owned();
+            drop(sender.send(Proposed::Refused { why }));
+            return receiver;
+        }
+        let recheck_leadership = Arc::clone(&self.recheck_leadership);
+        let responder = Responder::new(move |result: WriteResult| {
+            let proposed = proposed(result);
+            if !matches!(proposed, Proposed::Applied { .. }) {
+                recheck_leadership.notify_one();
+            }
+            drop(sender.send(proposed));
+        });
+        let leader = CommittedLeaderId::new(term.0);
+        let request = self.raft.write(Proposal(payload)).responder(responder).with_leader(leader);
+        // The first poll queues the request, because openraft's channel holds far more than the merger has in flight.
+        // If the channel is full or closed, the request is dropped with its sender, and the outcome is unknown.
+        let queued = tokio::task::unconstrained(request.into_future()).now_or_never();
+        if !matches!(queued, Some(Ok(()))) {
+            self.recheck_leadership.notify_one();
+        }
+        receiver
+    }
+
+    fn read_index(&self, term: Option<Term>) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
+        let core = self.clone();
+        Box::pin(async move {
+            Ok(Some(match core.role() {
+                RaftRole::Elected { .. } => core.leader_read_index(term).await?,
+                RaftRole::Stopped { why } => return Err(ReadIndexError::Stopped { why }),
+                RaftRole::Following { .. } if term.is_some() => {
+                    return Err(ReadIndexError::NotLeading { leader: core.leader() });
+                }
+                RaftRole::Following { .. } => core.ask_leader(core.leader().ok_or(ReadIndexError::NoLeader)?).await?,
+            }))
+        })
+    }
+
+    fn wait_applied(&self, log_id: Option<LogId>) -> BoxFuture<'static, Result<(), ReadIndexError>> {
+        let core = self.clone();
+        Box::pin(async move {
+            let Some(log_id) = log_id else { return Ok(()) };
+            core.wait_applied_within(log_id, APPLY_LIMIT).await
+        })
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.clone()
+    }
+
+    fn quorum_space(&self) -> QuorumSpace {
         let membership = self.membership();
         let membership = membership.membership();
         let fresh = self.config.election_timeout.end * 2;
@@ -436,34 +570,69 @@ impl Core {
         let name = membership.get_node(&id).map_or_else(|| format!("{id:016x}"), |node| node.name.clone());
         QuorumSpace { level, node: name }
     }
+}
 
-    /// Makes this node, whose log is empty, the only voter of a new cluster.
-    pub(crate) async fn initialize(&self, membership: &Membership) -> Result<(), String> {
-        let nodes: std::collections::BTreeMap<u64, crate::types::NodeInfo> =
-            membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        self.raft.initialize(nodes).await.map_err(|error| error.to_string())
-    }
+/// Tracks when the last message from a leader arrived, and signals when a leader's stream closes.
+#[derive(Clone)]
+pub struct LeaderContact {
+    closed: Arc<Notify>,
+    last_seen: Arc<Mutex<Instant>>,
+}
 
-    /// Stops the consensus. It counts as stopped at once; the core is waited for, and left alone if a disk that hangs
-    /// keeps it.
-    pub(crate) async fn shutdown(&self, why: &str) {
-        self.stop.set(why);
-        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "the consensus ended badly"),
-            Err(_) => tracing::error!("the consensus does not end: an operation on the disk hangs"),
-        }
+impl Default for LeaderContact {
+    fn default() -> Self {
+        Self { closed: Arc::default(), last_seen: Arc::new(Mutex::new(Instant::now())) }
     }
 }
 
-/// A view of what changes seldom, that remembers what was seen: under load the full metrics change with every entry.
-pub(crate) struct ServerWatch(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
+/// Held while a leader's stream is open.
+pub(crate) struct Connected(Arc<Notify>);
 
-fn proposed(result: WriteResult) -> Proposed {
-    match result {
-        Ok(response) => Proposed::Applied { log_id: to_log_id(&response.log_id), void: response.data == Outcome::Void },
-        // openraft answers so only before an entry gets its log id.
-        Err(ClientWriteError::ForwardToLeader(forward)) => Proposed::Refused { why: format!("{:?}", forward.reason) },
-        Err(error) => Proposed::Unknown { why: error.to_string() },
+impl Drop for Connected {
+    fn drop(&mut self) {
+        self.0.notify_one();
+    }
+}
+
+impl LeaderContact {
+    /// Records that a leader has opened a stream.
+    pub(crate) fn connected(&self) -> Connected {
+        self.touch();
+        Connected(Arc::clone(&self.closed))
+    }
+
+    /// Records a message from a leader.
+    pub(crate) fn touch(&self) {
+        *self.last_seen.lock() = Instant::now();
+    }
+
+    /// The time since the last message from a leader.
+    pub(crate) fn silent_for(&self) -> Duration {
+        self.last_seen.lock().elapsed()
+    }
+
+    pub(crate) fn seen_since(&self, moment: Instant) -> bool {
+        *self.last_seen.lock() > moment
+    }
+    /// Waits until a leader's stream closes.
+    pub(crate) async fn disconnected(&self) {
+        self.closed.notified().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn messages_and_connections_count_as_leader_contact() {
+        let (lost, began) = (LeaderContact::default(), Instant::now());
+        assert!(!lost.seen_since(began));
+        lost.touch();
+        assert!(lost.seen_since(began));
+        let again = Instant::now();
+        drop(lost.connected());
+        assert!(lost.seen_since(again));
     }
 }

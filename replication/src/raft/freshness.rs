@@ -1,33 +1,33 @@
-//! How old the state of a follower may be, for local reads.
+//! Bounds the staleness of a follower's state, for local reads.
 //!
-//! A heartbeat says what was committed when the leader sent it. Once that is applied here, this node was up to date at
-//! the moment when the heartbeat arrived; nothing is known of what was committed since.
+//! A heartbeat carries the leader's commit index. Once the follower has applied that index, its state is at least as
+//! recent as that heartbeat.
 
 use calamus_engine::ids::LogId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The newest moment at which this node is known to have been up to date.
+/// The latest time at which this node is known to have been up to date.
 #[derive(Default)]
 pub(crate) struct Freshness(Mutex<Moments>);
 
 #[derive(Default)]
 struct Moments {
-    /// Committed by this moment, and not applied here when it was heard of.
+    /// A commit index that was not yet applied when its heartbeat arrived, and the arrival time.
     awaited: Option<(LogId, Instant)>,
     fresh: Option<Instant>,
 }
 
 impl Freshness {
-    /// A leader says at `now` what is committed; `applied` is where this node is.
-    pub(crate) fn heard(&self, committed: Option<LogId>, applied: Option<LogId>, now: Instant) {
+    /// Records a heartbeat that arrived at `now`.
+    pub(crate) fn record(&self, committed: Option<LogId>, applied: Option<LogId>, now: Instant) {
         let Some(committed) = committed else { return };
         let reached = |log_id: LogId| applied.is_some_and(|applied| applied.index >= log_id.index);
         let mut moments = self.0.lock();
-        if let Some((log_id, heard)) = moments.awaited
+        if let Some((log_id, arrived)) = moments.awaited
             && reached(log_id)
         {
-            moments.fresh = Some(heard);
+            moments.fresh = Some(arrived);
             moments.awaited = None;
         }
         if reached(committed) {
@@ -37,7 +37,6 @@ impl Freshness {
         }
     }
 
-    /// That moment.
     pub(crate) fn newest(&self) -> Option<Instant> {
         self.0.lock().fresh
     }
@@ -54,13 +53,13 @@ mod tests {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let freshness = Freshness::default();
         let at = |index| Some(LogId::new(1, index));
-        freshness.heard(None, None, start);
+        freshness.record(None, None, start);
         assert_eq!(freshness.newest(), None, "nothing was committed, so nothing is known");
-        freshness.heard(at(5), at(3), start);
+        freshness.record(at(5), at(3), start);
         assert_eq!(freshness.newest(), None);
-        freshness.heard(at(9), at(5), start + second);
-        assert_eq!(freshness.newest(), Some(start), "index 5 was all there was, a second ago");
-        freshness.heard(at(9), at(9), start + second * 2);
+        freshness.record(at(9), at(5), start + second);
+        assert_eq!(freshness.newest(), Some(start), "index 5 was the commit index a second ago");
+        freshness.record(at(9), at(9), start + second * 2);
         assert_eq!(freshness.newest(), Some(start + second * 2));
     }
 }

@@ -1,84 +1,76 @@
-//! The engine's journal as openraft's log storage. The journal's frames *are* the entries.
+//! The engine's journal as openraft's log. Each Raft entry is one journal frame.
 //!
-//! Order, and what a crash at any point leaves:
-//! - `append` only seals, indexes and queues. Votes and frames share the journal's one queue, so a frame of a term is
-//!   never durable before the vote that made its leader. The callback runs after the sync that covers the frames, and
-//!   until then the node acknowledges nothing of them: a crash in between loses what nobody counted.
-//! - A vote and a cut wait until they are durable. A node that answered a vote, restarts and has forgotten it could
-//!   vote twice in a term; a cut that was forgotten would let entries come back that a leader has replaced.
-//! - A leader's entry becomes a frame here and nowhere else: only now is it certain which frame stands before it (the
-//!   chain value) and what was committed by then (the header's commit index). From here on the bytes never change;
-//!   followers write what the leader wrote.
-//! - The commit index is kept in memory and written only in frame headers. After a restart the engine has applied up
-//!   to the highest index found there that the journal still holds; openraft would refuse to start on a commit index
-//!   above the log.
-//! - `purge` only moves the logical purge point, which the engine keeps. The journal recycles later, and never above
-//!   the checkpoint, the retention or a pin. Reading honours the logical point, so that openraft and this store agree
-//!   on the first entry whatever is still on disk. After a restart the logical point is the physical one, which is not
-//!   above it: more entries than openraft asked to keep, never fewer.
-//! - While a seeding switches generations, openraft already counts with the log of the new one, and may append to it
-//!   before the switch. Such an append does not continue the journal that is still there: it waits for the switch
-//!   ([`SwitchGate`]). Nothing else needs to wait: cuts and votes before it belong to the old journal, votes after it to
-//!   no journal at all.
+//! # Writing
+//!
+//! - `append` seals and queues frames without waiting for the disk. Its callback runs after the sync, and the node
+//!   acknowledges nothing before that. A crash in between loses only unacknowledged frames.
+//! - Votes and frames share the journal's queue, so a frame is never durable before the vote for its leader.
+//! - `save_vote` and `truncate_after` wait until they are durable. A forgotten vote would let the node vote twice in a
+//!   term. A forgotten truncation would bring back entries that a leader has replaced.
+//! - A leader's entry becomes a frame only here, where the previous chain value and the commit index are known. The
+//!   bytes never change afterwards, and followers write exactly the same bytes.
+//! - The commit index is persisted only in frame headers. On restart, the engine applies up to the highest one, capped
+//!   at the end of the journal. openraft refuses to start with a commit index beyond its log.
+//! - `purge` only moves the logical purge point, which reads respect. The journal recycles segments later, and never
+//!   past the checkpoint, the retention or a pin. A restart resets the logical point to the physical one, so the log
+//!   may have more entries than openraft asked to keep, but never fewer.
+//! - After seeding, openraft may append to the new generation's log before the engine has switched to it. Such an
+//!   append waits at the [`SwitchGate`]. Nothing else has to wait: earlier truncations belong to the old journal, and
+//!   votes do not depend on a journal.
+//!
+//! # Reading
+//!
+//! - An appended entry is readable at once, because the journal keeps each frame in memory until it is written.
+//! - A deposed leader's replication task may race with a truncation or purge. The read then returns fewer entries. An
+//!   error would stop the node.
+//! - Reads are bounded in bytes. openraft's limit of 300 entries is not enough when an entry can have 16 MiB.
+//! - Startup needs only the term boundaries. The journal has all log ids in memory, so no frame is read for them.
 
 use std::io;
+use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
+use std::time::Duration;
 
 use calamus_engine::Engine;
 use calamus_engine::error::StorageError;
 use calamus_engine::ids::{LogId, LogIndex};
+use calamus_engine::journal::Done;
 use calamus_engine::journal::frame::Frame;
+use calamus_engine::replica::FailPoints;
+use futures::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend};
+use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
-use super::log_reader::LogReader;
 use super::vote_saves::VoteSaves;
-use crate::options::NodeConfig;
-use crate::types::convert::{to_log_id, to_raft_log_id, to_vote};
-use crate::types::{Entry, RaftLogId, RaftVote, TypeConfig};
+use crate::types::{Entry, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote, to_vote};
 
-/// The engine's error for openraft, which takes any of them as the end of the node.
+/// Wraps an engine error for openraft, which treats every storage error as fatal.
 pub(crate) fn storage_error(error: StorageError) -> io::Error {
     io::Error::other(error)
 }
 
-/// Lets an append wait for the end of a switch of generations.
-#[derive(Clone)]
-pub struct SwitchGate(watch::Sender<Switch>);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Switch {
-    Done(u64),
-    Failed(String),
-}
-
-impl Default for SwitchGate {
-    fn default() -> Self {
-        Self(watch::Sender::new(Switch::Done(0)))
-    }
-}
+/// Lets an append wait for a generation switch. Holds the error if a switch has failed.
+#[derive(Clone, Default)]
+pub struct SwitchGate(watch::Sender<Option<String>>);
 
 impl SwitchGate {
-    /// A switch is over, and the journal is another one.
+    /// Wakes waiting appends after the journal has been switched.
     pub(crate) fn done(&self) {
-        self.0.send_modify(|state| {
-            if let Switch::Done(count) = state {
-                *count += 1;
-            }
-        });
+        self.0.send_modify(|_| {});
     }
 
-    /// A switch failed: appends that wait for it must fail too, or the core would hang in them.
+    /// Fails the waiting appends, which would otherwise block the core forever.
     pub(crate) fn failed(&self, why: String) {
-        self.0.send_replace(Switch::Failed(why));
+        self.0.send_replace(Some(why));
     }
 
     async fn until(&self, ready: impl Fn() -> bool) -> Result<(), io::Error> {
         let mut changes = self.0.subscribe();
         loop {
-            if let Switch::Failed(why) = &*changes.borrow_and_update() {
+            if let Some(why) = &*changes.borrow_and_update() {
                 return Err(io::Error::other(format!("the seeded generation could not be switched in: {why}")));
             }
             if ready() {
@@ -91,45 +83,24 @@ impl SwitchGate {
     }
 }
 
-/// Planted faults: what is said before it is durable. See [`NodeConfig`].
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Early {
-    /// Frames.
-    pub frames: bool,
-    /// Votes.
-    pub votes: bool,
-}
-
-impl Early {
-    pub(crate) fn of(config: &NodeConfig) -> Self {
-        Self { frames: config.acknowledges_early(), votes: config.votes_early() }
-    }
-}
-
-/// The log store.
+/// The write side of the log.
 #[derive(Clone)]
 pub struct LogStore {
     engine: Engine,
     committed: Arc<Mutex<Option<LogId>>>,
     gate: SwitchGate,
-    vote_saves: VoteSaves,
-    early: Early,
+    pub(crate) vote_saves: VoteSaves,
+    fail_points: FailPoints,
 }
 
 impl LogStore {
-    /// On an open engine.
     #[must_use]
-    pub fn new(engine: Engine, gate: SwitchGate, early: Early) -> Self {
+    pub fn new(engine: Engine, gate: SwitchGate, fail_points: FailPoints) -> Self {
         let committed = Arc::new(Mutex::new(engine.applied().log_id));
-        Self { engine, committed, gate, vote_saves: VoteSaves::default(), early }
+        Self { engine, committed, gate, vote_saves: VoteSaves::default(), fail_points }
     }
 
-    /// How long votes take to be saved.
-    pub(crate) fn vote_saves(&self) -> &VoteSaves {
-        &self.vote_saves
-    }
-
-    /// The frames of `entries`: those of peers as they are, our own sealed in order.
+    /// Returns the frames of `entries`. Received entries already have one. The leader's own are encoded here, in order.
     fn seal(&self, entries: Vec<Entry>) -> Vec<Frame> {
         let mut chain = self.engine.last_chain();
         let commit = self.committed.lock().map(|log_id| log_id.index);
@@ -139,7 +110,7 @@ impl LogStore {
                 let (kind, payload) = entry.frame_parts();
                 Frame::encode(kind, to_log_id(&entry.log_id), commit, chain, payload)
             });
-            assert_eq!(frame.log_id(), to_log_id(&entry.log_id), "an entry with the frame of another");
+            assert_eq!(frame.log_id(), to_log_id(&entry.log_id), "an entry and its frame have the same log id");
             chain = frame.chain();
             frames.push(frame);
         }
@@ -168,14 +139,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
-        if self.early.votes {
+        if self.fail_points.is_set("vote_not_synced") {
             return self.engine.save_vote(to_vote(vote), Box::new(drop)).map_err(storage_error);
         }
-        let (sender, receiver) = oneshot::channel();
-        let done = Box::new(move |result| drop(sender.send(result)));
         let _saving = self.vote_saves.begin();
-        self.engine.save_vote(to_vote(vote), done).map_err(storage_error)?;
-        durable(receiver).await
+        durable(|done| self.engine.save_vote(to_vote(vote), done)).await
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
@@ -187,7 +155,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let Some(committed) = *self.committed.lock() else {
             return Ok(None);
         };
-        // Headers may name a commit index whose frame was lost with the tail of the journal.
+        // A header may carry a commit index whose frame was lost with the end of the journal.
         let last = self.engine.log_state().last;
         let clamped = if last.is_some_and(|last| last.index >= committed.index) { Some(committed) } else { last };
         Ok(clamped.map(to_raft_log_id))
@@ -207,13 +175,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.gate.until(|| self.continues(first)).await?;
         }
         let frames = self.seal(entries);
-        if self.early.frames {
+        if self.fail_points.is_set("acknowledge_before_sync") {
             callback.io_completed(Ok(()));
             return self.engine.append(frames, Box::new(drop)).map_err(storage_error);
         }
-        let done = Box::new(move |result: Result<(), StorageError>| {
-            callback.io_completed(result.map_err(storage_error));
-        });
+        let done: Done = Box::new(move |result| callback.io_completed(result.map_err(storage_error)));
         self.engine.append(frames, done).map_err(storage_error)
     }
 
@@ -223,10 +189,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if keep.map(|log_id| log_id.index) >= last.map(|log_id| log_id.index) {
             return Ok(());
         }
-        let (sender, receiver) = oneshot::channel();
-        let done = Box::new(move |result| drop(sender.send(result)));
-        self.engine.cut_after(keep, done).map_err(storage_error)?;
-        durable(receiver).await
+        durable(|done| self.engine.cut_after(keep, done)).await
     }
 
     async fn purge(&mut self, log_id: RaftLogId) -> Result<(), io::Error> {
@@ -234,9 +197,240 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-async fn durable(receiver: oneshot::Receiver<Result<(), StorageError>>) -> Result<(), io::Error> {
-    match receiver.await {
-        Ok(result) => result.map_err(storage_error),
-        Err(_) => Err(io::Error::other("the journal stopped before it was durable")),
+/// Queues a journal operation and waits until it is durable.
+async fn durable(queue: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), io::Error> {
+    let (sender, receiver) = oneshot::channel();
+    queue(Box::new(move |result| drop(sender.send(result)))).map_err(storage_error)?;
+    let result = receiver.await.map_err(|_| io::Error::other("the journal stopped before the write was durable"))?;
+    result.map_err(storage_error)
+}
+
+/// The payload limit of one read, in bytes. A larger frame is returned on its own.
+pub const READ_BYTES: usize = 1 << 20;
+
+/// The read side of the log.
+#[derive(Clone)]
+pub struct LogReader {
+    engine: Engine,
+}
+
+impl LogReader {
+    pub(crate) fn new(engine: Engine) -> Self {
+        Self { engine }
+    }
+
+    /// Intersects `range` with the log and returns it as [start, end).
+    fn clamp(&self, range: &impl RangeBounds<u64>) -> (LogIndex, LogIndex) {
+        let start = match range.start_bound() {
+            Bound::Included(start) => *start,
+            Bound::Excluded(start) => start.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(end) => end.saturating_add(1),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => u64::MAX,
+        };
+        let state = self.engine.log_state();
+        let first = state.last_purged.map_or(0, |purged| purged.index.0 + 1);
+        let past_last = state.last.map_or(0, |last| last.index.0 + 1);
+        (LogIndex(start.max(first)), LogIndex(end.min(past_last)))
+    }
+
+    fn holds(&self, index: LogIndex) -> bool {
+        let (start, end) = self.clamp(&(index.0..=index.0));
+        start < end
+    }
+
+    /// Reads a prefix of the entries [start, end). The result is empty only if no such entry exists.
+    fn read_some(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
+        if start >= end {
+            return Ok(Vec::new());
+        }
+        let frames = match self.engine.read_frames(start, end, READ_BYTES) {
+            Ok(frames) if frames.first().is_some_and(|first| first.log_id().index == start) => frames,
+            _ if !self.holds(start) => return Ok(Vec::new()),
+            Ok(frames) => {
+                let found = frames.first().map(|frame| frame.log_id().to_string());
+                return Err(io::Error::other(format!("the journal returned {found:?} instead of entry {start}")));
+            }
+            Err(error) => return Err(storage_error(error)),
+        };
+        frames.into_iter().map(|frame| Entry::from_frame(frame).map_err(io::Error::other)).collect()
+    }
+
+    /// Like [`Self::read_some`], but waits for a damaged frame to be repaired.
+    async fn read_repaired(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
+        let damage = |error: &io::Error| error.get_ref()?.downcast_ref::<StorageError>().cloned();
+        when_repaired(REPAIR_TIMEOUT, || self.read_some(start, end), damage).await
+    }
+
+    fn last_of_term(&self, first: LogId, last: LogId) -> Result<LogId, io::Error> {
+        let (mut low, mut high) = (first, last.index.0);
+        // Invariant: `low` belongs to the term, and no entry above `high` does.
+        while low.index.0 < high {
+            let middle = low.index.0 + (high - low.index.0).div_ceil(2);
+            let log_id = self.log_id(middle)?;
+            if log_id.term == first.term {
+                low = log_id;
+            } else {
+                high = middle - 1;
+            }
+        }
+        Ok(low)
+    }
+
+    fn log_id(&self, index: u64) -> Result<LogId, io::Error> {
+        self.engine
+            .log_id(LogIndex(index))
+            .ok_or_else(|| io::Error::other(format!("the journal has no entry {index} between its first and its last")))
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogReader {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + std::fmt::Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let (mut start, end) = self.clamp(&range);
+        let mut entries = Vec::new();
+        while start < end {
+            let part = self.read_repaired(start, end).await?;
+            if part.is_empty() {
+                break;
+            }
+            start = LogIndex(start.0 + part.len() as u64);
+            entries.extend(part);
+        }
+        Ok(entries)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
+        Ok(self.engine.vote().map(to_raft_vote))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+        let (start, end) = self.clamp(&(start..end));
+        self.read_repaired(start, end).await
+    }
+
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + std::fmt::Debug + OptionalSend,
+    {
+        let (start, end) = self.clamp(&range);
+        let chunks = stream::try_unfold((self.clone(), start), move |(reader, start)| async move {
+            let chunk = reader.read_repaired(start, end).await?;
+            let next = LogIndex(start.0 + chunk.len() as u64);
+            io::Result::Ok((next > start).then(|| (stream::iter(chunk.into_iter().map(Ok)), (reader, next))))
+        });
+        chunks.try_flatten()
+    }
+
+    /// The last log id of each leader in the range: a binary search for the end of each term.
+    async fn get_key_log_ids(&mut self, range: RangeInclusive<RaftLogId>) -> Result<Vec<RaftLogId>, io::Error> {
+        let last = to_log_id(range.end());
+        let mut first = to_log_id(range.start());
+        let mut keys = Vec::new();
+        loop {
+            let end = self.last_of_term(first, last)?;
+            keys.push(to_raft_log_id(end));
+            if end.index >= last.index {
+                return Ok(keys);
+            }
+            first = self.log_id(end.index.0 + 1)?;
+        }
+    }
+}
+
+/// How long the consensus waits for the repair of a page or frame.
+pub(crate) const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The interval between two checks for new or repaired damage.
+pub(crate) const REPAIR_POLL: Duration = Duration::from_millis(100);
+
+/// Retries `work` for up to `timeout` while it fails on damage that `cluster::repair` may fix.
+pub(crate) async fn when_repaired<T, E>(
+    timeout: Duration,
+    work: impl Fn() -> Result<T, E>,
+    damage: impl Fn(&E) -> Option<StorageError>,
+) -> Result<T, E> {
+    let end = Instant::now() + timeout;
+    loop {
+        let error = match work() {
+            Err(error) => error,
+            done => return done,
+        };
+        let repairable =
+            matches!(damage(&error), Some(StorageError::DamagedPage { .. } | StorageError::DamagedFrame { .. }));
+        if !repairable || Instant::now() >= end {
+            return Err(error);
+        }
+        drop(error);
+        tokio::time::sleep(REPAIR_POLL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+
+    use calamus_engine::env::RealDisk;
+    use calamus_engine::ids::PageNumber;
+    use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
+
+    use super::*;
+    use crate::tests::support;
+
+    #[tokio::test]
+    async fn a_read_that_races_with_a_truncation_returns_fewer_entries() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let identity = support::identity(1, "n", "h:1");
+        let engine = support::create(Arc::new(RealDisk::new()), &directory.path().join("n"), &identity);
+        let mut chain = engine.last_chain();
+        let frames = (0..4).map(|index| {
+            let payload = Payload::new(bytes::Bytes::new());
+            let frame = Frame::encode(FrameKind::Blank, LogId::new(1, index), None, chain, payload);
+            chain = frame.chain();
+            frame
+        });
+        let frames: Vec<Frame> = frames.collect();
+        durable(|done| engine.append(frames, done)).await.expect("durable");
+        let mut reader = LogReader::new(engine.clone());
+        let (start, end) = reader.clamp(&(2..4));
+        assert_eq!(reader.read_some(start, end).expect("there").len(), 2);
+        let mut streaming = reader.clone();
+        let stream = streaming.entries_stream(2..4).await;
+        durable(|done| engine.cut_after(Some(LogId::new(1, 1)), done)).await.expect("durable");
+        // These reads chose their range before the truncation.
+        assert_eq!(reader.read_some(start, end).expect("no error").len(), 0);
+        assert_eq!(futures::StreamExt::count(stream).await, 0);
+        assert_eq!(reader.try_get_log_entries(1..4).await.expect("readable").len(), 1);
+    }
+
+    fn damaged() -> StorageError {
+        StorageError::DamagedPage { file: "data".into(), offset: 0, page: PageNumber(0), what: "rot".into() }
+    }
+
+    /// Returns the result and the number of attempts, if attempt number `repaired` succeeds.
+    async fn tried(timeout: Duration, repaired: u32, error: StorageError) -> (Result<(), StorageError>, u32) {
+        let tries = Cell::new(0);
+        let work = || {
+            tries.set(tries.get() + 1);
+            if tries.get() == repaired { Ok(()) } else { Err(error.clone()) }
+        };
+        let ended = when_repaired(timeout, work, |error: &StorageError| Some(error.clone())).await;
+        (ended, tries.get())
+    }
+
+    #[tokio::test]
+    async fn damage_is_retried_until_it_is_repaired_or_the_timeout_expires() {
+        let (ended, tries) = tried(REPAIR_TIMEOUT, 3, damaged()).await;
+        assert!(ended.is_ok() && tries == 3);
+        let (ended, tries) = tried(2 * REPAIR_POLL, u32::MAX, damaged()).await;
+        assert!(matches!(ended, Err(StorageError::DamagedPage { .. })) && tries > 1);
+        let (ended, tries) = tried(REPAIR_TIMEOUT, u32::MAX, StorageError::Poisoned("gone".into())).await;
+        assert!(ended.is_err() && tries == 1, "other errors are not retried");
     }
 }

@@ -1,27 +1,36 @@
-//! How the nodes of a cluster speak with each other about the log.
+//! The binding to openraft: the storage and network that it needs, and a handle to the running consensus.
 //!
-//! Rules kept here:
-//! - Two connections per peer. *Control* carries heartbeats, votes, pre-votes, read indexes and hand-overs, *data*
-//!   the append stream and seeding: a vote never queues behind megabytes.
-//! - Every message says which cluster, who sends and to whom. A mismatch is refused and changes nothing. A log that
-//!   was wiped, or a node of another cluster on a re-used address, is found out before the consensus hears of it.
-//! - A node that cannot be found where the membership says is looked for, see `meet.rs`. That changes where messages go, and never
-//!   who takes them.
-//! - Frames are checked before the consensus has them: header, payload and chain value. What is refused here costs the
-//!   peer a retry; what the core would find out later costs this node its life.
-//! - Everything in flight is bounded in bytes, and every opening and every answer in time.
+//! | module | role |
+//! | --- | --- |
+//! | `core` | the handle; implements [`crate::consensus::Consensus`] |
+//! | `log_store` | the journal as openraft's log |
+//! | `state_machine` | the engine's pages as openraft's state machine |
+//! | [`client`], `search`, `snapshot` | requests to peers: appends and votes, log matching, seeding instructions |
+//! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
+//! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
+//! | `freshness`, `vote_saves` | timing: the staleness of this node, and the latency of saving a vote |
+//!
+//! # Network rules
+//!
+//! - There are two connections per peer, so that a vote never queues after megabytes of frames. The *control* lane
+//!   carries heartbeats, votes, read indexes and leadership transfers. The *data* lane carries appends and seeding.
+//! - Every message names its cluster, sender and recipient, and the receiver rejects a mismatch. A message for a wiped
+//!   node, or for an address that another cluster has reused, therefore never reaches openraft.
+//! - Discovery can change where a message is sent, but never which node accepts it.
+//! - The receiver verifies each frame before openraft sees it. A rejection costs the sender a retry, whereas an error
+//!   inside openraft would stop the node.
+//! - All data in flight is bounded in bytes. Opening a stream and waiting for a response both have a timeout.
 
 pub mod addresses;
 pub(crate) mod budget;
 pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;
-pub(crate) mod log_reader;
 pub(crate) mod log_store;
-pub(crate) mod long_work;
 pub mod peers;
 pub(crate) mod promises;
-pub mod reach;
-pub mod space;
+pub(crate) mod search;
+pub(crate) mod snapshot;
+pub(crate) mod space;
 pub(crate) mod state_machine;
 pub(crate) mod vote_saves;

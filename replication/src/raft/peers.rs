@@ -1,8 +1,7 @@
 //! The connections to the other nodes.
 //!
-//! A connection is looked up by raft id and lane each time it is needed, and made again when the node's address has
-//! changed: memberships change addresses while replication streams live on. A member that was found elsewhere than the
-//! membership says is reached there: see `meet.rs`.
+//! Each use looks up the connection by raft id and lane, and reconnects if the address has changed, because replication
+//! streams outlive address changes. An address from `cluster::discovery` overrides the membership.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use calamus_engine::ids::{ClusterId, LogId, RaftId};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1 as wire;
+use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -17,17 +17,17 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::promises::Heard;
-use super::reach::Reach;
-use super::space::Spaces;
-use crate::cluster::discovery::Places;
-use crate::cluster::seeding::order::Answers;
-use crate::openraft_gaps::credit::Credit;
-use crate::openraft_gaps::log_search::Ends;
+use super::addresses::AddressBook;
+use super::promises::Promises;
+use super::snapshot::PeerPositions;
+use super::space::{Spaces, level_of};
+use crate::openraft_gaps::log_search::{AckSkew, VoterLogEnds};
+use crate::openraft_gaps::read_index::Probe;
 use crate::openraft_gaps::silence::Silence;
-use crate::types::{Membership, NodeInfo, convert};
+use crate::options::Reach;
+use crate::types::{self, Membership, NodeInfo, RaftVote};
 
-/// Which of the connections to a peer.
+/// One of the two connections to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, read indexes, hand-overs: small and urgent.
@@ -42,15 +42,15 @@ const DATA_WINDOW_BYTES: u32 = 8 << 20;
 /// Why there is no connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// Nobody has said where the node is.
+    /// The node's address is unknown.
     #[error("no address is known of raft id {:016x}", .0.0)]
     Unknown(RaftId),
-    /// The address is not one.
+    /// The address is invalid.
     #[error("the address {address:?} of raft id {:016x} is not usable: {why}", id.0)]
     BadAddress {
-        /// Whose.
+        /// The node.
         id: RaftId,
-        /// What stands in the membership.
+        /// The invalid address.
         address: String,
         /// What is wrong with it.
         why: String,
@@ -62,7 +62,7 @@ struct Connection {
     channel: Channel,
 }
 
-/// The connections of this node.
+/// The connections to the peers, and the state that this node tracks about them.
 pub struct Peers {
     cluster: ClusterId,
     this: RaftId,
@@ -70,54 +70,35 @@ pub struct Peers {
     reach: Reach,
     addresses: Mutex<HashMap<RaftId, String>>,
     connections: Mutex<HashMap<(RaftId, Lane), Connection>>,
-    told_removed: watch::Sender<Option<LogId>>,
+    removal_notice: watch::Sender<Option<LogId>>,
     members: Mutex<Vec<(RaftId, NodeInfo)>>,
-    /// Where members are that the membership does not know to have moved.
-    pub(crate) places: Places,
-    /// How far the others are, for a leader.
-    pub(crate) answers: Answers,
-    /// What they have promised to this node.
-    pub(crate) heard: Heard,
-    /// Where their logs ended when they voted for this node.
-    pub(crate) ends: Ends,
-    /// What this node answered for them.
-    pub(crate) credit: Credit,
-    /// How short of space this node and the others are.
+    pub(crate) address_book: AddressBook,
+    pub(crate) positions: PeerPositions,
+    pub(crate) promises: Promises,
+    pub(crate) ends: VoterLogEnds,
+    pub(crate) ack_skew: AckSkew,
     pub(crate) spaces: Spaces,
-    /// Whether this node keeps silent towards them, as a leader that they do not answer.
     pub(crate) silence: Silence,
 }
 
 impl Peers {
-    /// No connections yet.
+    /// Creates an empty pool. Connections are opened on first use.
     #[must_use]
     pub fn new(cluster: ClusterId, this: RaftId, connect_limit: Duration, reach: Reach) -> Self {
-        Self::told(cluster, this, connect_limit, reach, Vec::new())
-    }
-
-    /// The same, where the operator has said at which addresses other members may be.
-    #[must_use]
-    pub fn told(
-        cluster: ClusterId,
-        this: RaftId,
-        connect_limit: Duration,
-        reach: Reach,
-        addresses: Vec<String>,
-    ) -> Self {
         Self {
             cluster,
             this,
             connect_limit,
+            address_book: AddressBook::new(reach.members_at.clone()),
             reach,
             addresses: Mutex::default(),
             connections: Mutex::default(),
-            told_removed: watch::Sender::new(None),
+            removal_notice: watch::Sender::new(None),
             members: Mutex::default(),
-            places: Places::new(addresses),
-            answers: Answers::default(),
-            heard: Heard::default(),
-            ends: Ends::default(),
-            credit: Credit::default(),
+            positions: PeerPositions::default(),
+            promises: Promises::default(),
+            ends: VoterLogEnds::default(),
+            ack_skew: AckSkew::default(),
             spaces: Spaces::default(),
             silence: Silence::default(),
         }
@@ -138,29 +119,29 @@ impl Peers {
     /// The envelope of a message to `to`.
     #[must_use]
     pub fn envelope(&self, to: RaftId) -> Option<wire::Envelope> {
-        Some(convert::envelope(self.cluster, self.this, to))
+        Some(types::envelope(self.cluster, self.this, to))
     }
 
-    /// Takes note of a refusal, if it says that this node is not a member any more.
+    /// Records `status` if it is a removal notice.
     pub fn note_refusal(&self, status: &Status) {
-        if let Some(as_of) = convert::removed_as_of(status) {
-            self.told_removed.send_replace(Some(as_of));
+        if let Some(as_of) = types::removed_as_of(status) {
+            self.removal_notice.send_replace(Some(as_of));
         }
     }
 
-    /// As of which log id this node was last told not to be a member.
-    pub(crate) fn told_removed(&self) -> watch::Receiver<Option<LogId>> {
-        self.told_removed.subscribe()
+    /// Subscribes to the log id of the latest removal notice.
+    pub(crate) fn removal_notice(&self) -> watch::Receiver<Option<LogId>> {
+        self.removal_notice.subscribe()
     }
 
-    /// Takes over where the members are.
+    /// Updates the addresses from a membership, and drops the connections to former members.
     pub fn learn(&self, membership: &Membership) {
         let mut addresses = self.addresses.lock();
         for (id, node) in membership.nodes() {
             let address = self.address_of(node);
             let before = addresses.insert(RaftId(*id), address.to_owned());
             if before.is_some_and(|before| before != address) {
-                self.places.outdated(RaftId(*id));
+                self.address_book.outdated(RaftId(*id));
             }
         }
         let gone: Vec<RaftId> = addresses.keys().copied().filter(|id| membership.get_node(&id.0).is_none()).collect();
@@ -170,13 +151,12 @@ impl Peers {
         connections.retain(|(id, _), _| !gone.contains(id));
     }
 
-    /// Whom `target` may be seeded from, best first, with this node as the leader. What was heard before `since` does
-    /// not count.
+    /// The seed sources for `target`, best first. Responses before `since` are ignored.
     pub(crate) fn seed_sources(&self, target: RaftId, at_least: LogId, since: Instant) -> Vec<wire::SeedSource> {
-        self.answers.sources(&self.members.lock(), self.this, target, at_least, since)
+        self.positions.sources(&self.members.lock(), self.this, target, at_least, since)
     }
 
-    /// Where this node reaches another.
+    /// The listed address of a node, or its override.
     #[must_use]
     pub fn address_of<'a>(&'a self, node: &'a NodeInfo) -> &'a str {
         self.reach.address(&node.name, &node.address)
@@ -187,22 +167,22 @@ impl Peers {
         self.members.lock().clone()
     }
 
-    /// Where this node goes to reach a member now: where it was found, or else where the membership says.
+    /// The current address of a member: the discovered one, or else the listed one.
     pub(crate) fn way_to(&self, id: RaftId) -> Option<String> {
-        self.places.of(id).or_else(|| self.addresses.lock().get(&id).cloned())
+        self.address_book.of(id).or_else(|| self.addresses.lock().get(&id).cloned())
     }
 
-    /// Whether a test has said how to reach this member: then it is reached in no other way.
-    pub(crate) fn has_another_way(&self, id: RaftId) -> bool {
+    /// Whether a test has overridden this member's address. Discovery then leaves it alone.
+    pub(crate) fn has_address_override(&self, id: RaftId) -> bool {
         self.members.lock().iter().any(|(member, node)| *member == id && self.reach.names(&node.name))
     }
 
-    /// Takes note of where a node is, if nothing is known of it.
+    /// Records a node's address, unless one is already known.
     pub fn note_address(&self, id: RaftId, node: &NodeInfo) {
         self.addresses.lock().entry(id).or_insert_with(|| self.address_of(node).to_owned());
     }
 
-    /// Whom to speak with for `id`. Connects when it is first used.
+    /// Returns a client for `id`, which connects on first use.
     ///
     /// # Errors
     /// When there is no usable address.
@@ -214,30 +194,30 @@ impl Peers {
         {
             return Ok(client_on(connection.channel.clone()));
         }
-        let channel = connect(&address, lane, self.connect_limit).map_err(|why| PeerError::BadAddress {
-            id,
-            address: address.clone(),
-            why,
-        })?;
+        let bad_address = |why| PeerError::BadAddress { id, address: address.clone(), why };
+        let channel = connect(&address, lane, self.connect_limit).map_err(bad_address)?;
         connections.insert((id, lane), Connection { address, channel: channel.clone() });
         Ok(client_on(channel))
     }
 }
 
-/// A client for the address of a source of a seeding, which a leader named.
+/// Returns a client with a new connection to `address`, such as that of a seed source.
 ///
 /// # Errors
-/// What is wrong with the address.
+/// If the address is invalid.
 pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Channel>, String> {
     connect(address, Lane::Data, connect_limit).map(client_on)
 }
 
-fn connect(address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {
+/// The settings that all connections between nodes have in common.
+pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    let endpoint = endpoint
-        .connect_timeout(limit)
-        .tcp_nodelay(true)
-        // Finds a peer whose machine is gone without a word; our own limits find it sooner while something is asked.
+    Ok(endpoint.connect_timeout(connect_limit).tcp_nodelay(true))
+}
+
+fn connect(address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {
+    let endpoint = endpoint(address, limit)?
+        // Detects a dead machine. Request timeouts detect it sooner while a request is in flight.
         .http2_keep_alive_interval(Duration::from_secs(5))
         .keep_alive_timeout(Duration::from_secs(5));
     let endpoint = match lane {
@@ -249,6 +229,25 @@ fn connect(address: &str, lane: Lane, limit: Duration) -> Result<Channel, String
     Ok(endpoint.connect_lazy())
 }
 
-fn client_on(channel: Channel) -> RaftClient<Channel> {
+pub(crate) fn client_on(channel: Channel) -> RaftClient<Channel> {
     RaftClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+impl Probe for Peers {
+    async fn accepts_leader(&self, id: RaftId, vote: RaftVote) -> Option<bool> {
+        if self.silence.is_active() {
+            return None;
+        }
+        let mut client = self.client(id, Lane::Control).ok()?;
+        // A heartbeat without log information, so the peer compares only the vote.
+        let vote = Some(types::vote_to_wire(&vote));
+        let request = wire::AppendRequest { envelope: self.envelope(id), vote, ..Default::default() };
+        let answer = client.heartbeat(request).await.ok()?.into_inner();
+        self.spaces.record(id.0, level_of(answer.space_level));
+        match answer.result? {
+            append_response::Result::Matching(_) => Some(true),
+            append_response::Result::HigherVote(_) => Some(false),
+            append_response::Result::Conflict(_) => None,
+        }
+    }
 }

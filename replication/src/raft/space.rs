@@ -1,20 +1,16 @@
-//! Which transactions a leader takes when disks are short of space.
+//! Tracks the free space of all nodes, which determines the transactions that a leader accepts.
 //!
-//! A transaction is committed by a quorum, so it needs room on each node of one. Each node says with every answer how short
-//! of space it is ([`SpaceLevel`]); the leader takes the quorum that is best off, and the worst level in it is the level
-//! of the cluster. This node, which leads and writes everything, is in every quorum.
+//! A transaction needs space on every node of a quorum. Each node reports its [`SpaceLevel`] in every response. The
+//! cluster's level is the worst level in the best quorum. The leader writes everything, so it always counts.
 //!
-//! - One node of three that is full holds nothing up: the other two are a quorum. It stays behind until it has room.
-//! - A node that has not answered of late is in no quorum, whatever it last said. Where too few have answered for a
-//!   quorum, space is not what is wrong, and nothing is refused for want of it: so a new leader, who has heard of nobody,
-//!   does not begin with refusals.
-//! - A leader that is short of space where another voter is not hands leadership over (`watchdog`): then it is
-//!   the one node of three.
+//! - One full node out of three blocks nothing. It lags until it has space again.
+//! - A node without a recent response belongs to no quorum. If too few nodes have responded, only the leader's own
+//!   level counts. A new leader therefore does not start by rejecting transactions.
+//! - A leader that is short of space transfers leadership to a voter that is not; see `cluster::watchdog`.
 //!
-//! What the leader does not know, because what a node said is older than what happened there, the node itself refuses: it
-//! asks for room before the consensus has a frame (`network::service`), and ends the stream with an error if there is
-//! none. openraft takes that for a peer that cannot be reached, and tries again, until there is room. Behind the service
-//! nothing is refused: an entry that openraft has is on its way to the journal, whose errors would end the node.
+//! Reports can be stale, so a follower also checks its space before openraft sees a frame (`node::service`). If the
+//! frame does not fit, the follower closes the stream with an error, and the leader retries as for an unreachable peer.
+//! A later rejection is impossible, because a journal error would stop the node.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -22,81 +18,70 @@ use std::time::{Duration, Instant};
 use calamus_engine::{Space, SpaceLevel};
 use parking_lot::Mutex;
 
-/// How long no frames are sent to a node that had no room for them.
+/// How long to pause appends to a node that rejected frames for lack of space.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// The level of a quorum, and who makes it so.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct QuorumSpace {
-    /// Which transactions are taken.
-    pub level: SpaceLevel,
-    /// The node that is so short of space, by its name; none while the level is normal.
-    pub node: String,
-}
-
-/// What a node last said.
 #[derive(Clone, Copy)]
-struct Said {
+struct SpaceReport {
     level: SpaceLevel,
     at: Instant,
 }
 
-/// How short of space this node and its peers are.
+/// The space levels of this node and its peers.
 #[derive(Default)]
 pub(crate) struct Spaces {
     own: Mutex<Space>,
-    said: Mutex<HashMap<u64, Said>>,
+    reports: Mutex<HashMap<u64, SpaceReport>>,
     refused: Mutex<HashMap<u64, Instant>>,
 }
 
-/// A level as a message has it. One that is not known is of a later version: nothing is sent into the unknown.
+/// Decodes a level. An unknown level from a later version counts as full, to be safe.
 pub(crate) fn level_of(number: u32) -> SpaceLevel {
     let known = usize::try_from(number).ok().and_then(|number| SpaceLevel::ALL.get(number).copied());
     known.unwrap_or(SpaceLevel::Full)
 }
 
-/// The number of a level in a message.
+/// Encodes a level for the wire.
 pub(crate) fn number_of(level: SpaceLevel) -> u32 {
-    SpaceLevel::ALL.iter().zip(0..).find(|(known, _)| **known == level).expect("all of them are there").1
+    SpaceLevel::ALL.iter().zip(0..).find(|(known, _)| **known == level).expect("`ALL` lists every level").1
 }
 
 impl Spaces {
-    /// Notes how this node is.
     pub(crate) fn set_own(&self, space: Space) {
         *self.own.lock() = space;
     }
 
-    /// How this node was when it last looked.
+    /// The last measurement of this node's space.
     pub(crate) fn own(&self) -> Space {
         *self.own.lock()
     }
 
-    /// Notes what a node says.
-    pub(crate) fn heard(&self, id: u64, level: SpaceLevel) {
-        self.heard_at(id, level, Instant::now());
+    /// Records the level that a peer has reported.
+    pub(crate) fn record(&self, id: u64, level: SpaceLevel) {
+        self.record_at(id, level, Instant::now());
     }
 
-    fn heard_at(&self, id: u64, level: SpaceLevel, at: Instant) {
-        self.said.lock().insert(id, Said { level, at });
+    fn record_at(&self, id: u64, level: SpaceLevel, at: Instant) {
+        self.reports.lock().insert(id, SpaceReport { level, at });
     }
 
-    /// Notes that a node had no room for frames.
+    /// Records that a peer rejected frames for lack of space.
     pub(crate) fn refused(&self, id: u64) {
         self.refused.lock().insert(id, Instant::now());
-        self.heard(id, SpaceLevel::Full);
+        self.record(id, SpaceLevel::Full);
     }
 
-    /// How long no frames are to be sent to a node.
+    /// The remaining pause before frames may be sent to a peer.
     pub(crate) fn pause(&self, id: u64) -> Duration {
         self.refused.lock().get(&id).map_or(Duration::ZERO, |at| REFUSED_PAUSE.saturating_sub(at.elapsed()))
     }
 
-    /// What a node said, if that was not longer ago than `fresh`.
+    /// A peer's level, unless its report is older than `fresh`.
     pub(crate) fn level(&self, id: u64, fresh: Duration) -> Option<SpaceLevel> {
-        self.said.lock().get(&id).filter(|said| said.at.elapsed() <= fresh).map(|said| said.level)
+        self.reports.lock().get(&id).filter(|report| report.at.elapsed() <= fresh).map(|report| report.level)
     }
 
-    /// The worst level in the quorum that is best off, of each of `voter_sets`, and a node that has it.
+    /// The worst level in the best quorum of each of `voter_sets`, and a node at that level.
     pub(crate) fn of_quorum(&self, this: u64, voter_sets: &[BTreeSet<u64>], fresh: Duration) -> (SpaceLevel, u64) {
         let own = (self.own().level, this);
         let of_set = |voters: &BTreeSet<u64>| {
@@ -121,7 +106,7 @@ mod tests {
         let mut space = Space::default();
         space.level = own;
         spaces.set_own(space);
-        others.iter().for_each(|(id, level)| spaces.heard(*id, *level));
+        others.iter().for_each(|(id, level)| spaces.record(*id, *level));
         spaces
     }
 
@@ -137,7 +122,7 @@ mod tests {
         assert_eq!(of_three(Normal, &[(2, Full), (3, NoGrowth)]), (NoGrowth, 3));
         assert_eq!(of_three(DeletesOnly, &[(2, Normal), (3, Normal)]), (DeletesOnly, 1));
         assert_eq!(of_three(Normal, &[(2, DeletesOnly)]), (DeletesOnly, 2), "the third does not answer");
-        assert_eq!(of_three(Normal, &[]).0, Normal, "without a quorum it is no matter of space");
+        assert_eq!(of_three(Normal, &[]).0, Normal, "a missing quorum is not a space problem");
         assert_eq!(of_three(Full, &[]), (Full, 1));
         let joint = [[1, 2, 3].into(), [1, 4].into()];
         let spaces = spaces(Normal, &[(2, Normal), (3, Normal), (4, Full)]);
@@ -145,14 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_is_in_no_quorum() {
+    fn a_silent_node_is_in_no_quorum() {
         let spaces = spaces(SpaceLevel::Normal, &[(3, SpaceLevel::Full)]);
-        spaces.heard_at(2, SpaceLevel::Normal, Instant::now() - FRESH * 2);
+        spaces.record_at(2, SpaceLevel::Normal, Instant::now() - FRESH * 2);
         assert_eq!(spaces.of_quorum(1, &[[1, 2, 3].into()], FRESH), (SpaceLevel::Full, 3));
     }
 
     #[test]
-    fn a_node_that_had_no_room_is_left_alone_for_a_moment() {
+    fn appends_to_a_full_node_are_paused_briefly() {
         let spaces = Spaces::default();
         assert_eq!(spaces.pause(2), Duration::ZERO);
         spaces.refused(2);

@@ -1,57 +1,55 @@
 //! The engine's pages as openraft's state machine.
 //!
-//! Order, and what a crash at any point leaves:
-//! - `apply` hands each frame to the engine in log order, one at a time, on leader and follower alike. It writes
-//!   nothing: pages reach the data file by checkpoints, which wait for the journal. After a crash the engine itself
-//!   replays what the journal holds; openraft then learns from `applied_state` where that ended.
-//! - A record that does not build on the applied transaction is void on every node alike and is said to be so; any
-//!   other failure (a page checksum, the digest) means that this replica differs from the others. It ends the node,
-//!   with the reason kept for whoever asks: going on would spread the difference.
-//! - A snapshot is a declaration: "checkpointed up to this log id, with this membership". Building one copies nothing.
-//! - The current snapshot is the newer of the finished checkpoint and of what was installed last. A seeded generation
-//!   stands on the checkpoint that its source had at the beginning, and openraft purges its log up to the end of the
-//!   seeding: were the checkpoint the current snapshot, a leader would offer less than it has purged, count whoever
-//!   reached it as still to be seeded, and offer it again at once, for ever. Whoever is told to seed itself up to one that
-//!   the checkpoint does not reach yet gets it all the same: a stream goes on to what its source has applied. After a
-//!   restart openraft learns the purge point from the journal, which begins at the checkpoint.
-//! - Installing one switches to a generation that was filled beside the current one and verified, before openraft heard
-//!   of it (see [`crate::cluster::seeding`]): openraft's core waits for the switch, with votes and appends behind it.
-//!   openraft has by then made the new log its own, purged up to the snapshot; the journal follows here. If this node's journal already holds the snapshot's last entry, nothing is switched: entries after
-//!   it may have been acknowledged, and a new generation would lose them. Applying up to it says the same.
+//! # Applying
+//!
+//! - `apply` passes committed frames to the engine in log order, on the leader and on followers alike. It writes
+//!   nothing to disk. Checkpoints write the pages later, once their frames are durable.
+//! - After a crash, the engine replays its journal, and `applied_state` reports to openraft where the replay ended.
+//! - A record that does not build on the applied transaction is void, on every node alike.
+//! - A page checksum or digest mismatch means that this node has diverged. The node stops and records the reason,
+//!   because continuing would spread the divergence.
+//!
+//! # Snapshots
+//!
+//! - A snapshot copies nothing. It only declares "checkpointed up to this log id, with this membership".
+//! - Installing a snapshot switches to a generation that [`crate::cluster::seeding`] has already filled and verified. openraft
+//!   has purged its view of the log by then, and holds back votes and appends until the switch is done.
+//! - If the journal already holds the snapshot's last entry, the node applies up to that entry instead. A switch would
+//!   lose later entries, which the node may have acknowledged.
+//! - The current snapshot is the newer of the last checkpoint and the last installed snapshot. A seeded generation
+//!   starts from its source's older checkpoint, but openraft purges up to the end of the seeding. A leader that offered
+//!   only the checkpoint would offer less than it has purged, and would seed the same follower forever. The newer
+//!   position is safe to offer, because a seed stream continues to its source's applied entry. After a restart,
+//!   openraft takes the purge point from the journal, which begins at the checkpoint.
 
 use std::io;
+use std::panic::resume_unwind;
 
+use calamus_engine::error::StorageError;
 use calamus_engine::ids::{LogId, LogIndex};
-use calamus_engine::journal::frame::Frame;
+use calamus_engine::journal::frame::{Frame, FrameKind};
+use calamus_engine::seed::VerifiedSeed;
+use calamus_engine::txn::record::Record;
 use calamus_engine::{Applied, AppliedState, ApplyError, Engine};
 use futures::{Stream, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::watch;
 
-use super::log_reader::READ_BYTES;
-use super::log_store::{SwitchGate, storage_error};
-use super::long_work;
-use crate::cluster::repair::when_repaired;
-use crate::cluster::seeding::Seeded;
-use crate::types::convert::{to_log_id, to_raft_log_id};
-use crate::types::{Membership, Outcome, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec};
+use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, storage_error, when_repaired};
+use crate::consensus::MANY_PAGES;
+use crate::types::{
+    ApplyOutcome, Membership, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec, to_log_id, to_raft_log_id,
+};
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Ticket>;
 
-/// Why this node stopped, for people: the first reason stays. Whoever waits for the end learns it here, without the
-/// core, which may hang.
-#[derive(Clone)]
+/// The first reason why this node stopped. Tasks wait on this rather than on the core, which may be blocked.
+#[derive(Clone, Default)]
 pub struct StopReason(watch::Sender<Option<String>>);
 
-impl Default for StopReason {
-    fn default() -> Self {
-        Self(watch::Sender::new(None))
-    }
-}
-
 impl StopReason {
-    /// Keeps `why`, unless there is a reason already.
+    /// Records `why`, unless a reason is already set.
     pub fn set(&self, why: impl Into<String>) {
         self.0.send_if_modified(|reason| {
             let first = reason.is_none();
@@ -62,39 +60,37 @@ impl StopReason {
         });
     }
 
-    /// The reason.
     #[must_use]
     pub fn get(&self) -> Option<String> {
         self.0.borrow().clone()
     }
 
-    /// Waits until there is one.
-    pub(crate) async fn given(&self) {
+    /// Waits until a reason is set.
+    pub(crate) async fn wait(&self) {
         let mut reason = self.0.subscribe();
         // The sender lives as long as `self`.
         let _ = reason.wait_for(Option::is_some).await;
     }
 }
 
-/// What openraft hands around as the data of a snapshot.
+/// The data of a snapshot.
 pub enum Ticket {
-    /// A finished checkpoint of this node. To send it means to tell a follower to seed itself.
+    /// A finished local checkpoint. Sending it instructs a follower to seed itself.
     Declared,
-    /// A generation that was filled beside the current one, to be switched in.
+    /// A seeded generation that is ready to replace the current one.
     Seeded(Box<Seeded>),
 }
 
-/// The state machine.
 pub struct StateMachine {
     engine: Engine,
     applied: watch::Sender<Option<LogId>>,
     gate: SwitchGate,
     stop: StopReason,
-    /// What was installed last.
+    /// The last installed snapshot.
     installed: Option<SnapshotMeta>,
 }
 
-/// What a state of the engine is for openraft.
+/// Converts an engine state to openraft's snapshot metadata.
 pub(crate) fn meta_of(state: &AppliedState) -> Result<SnapshotMeta, io::Error> {
     let last_membership = match &state.membership {
         Some((log_id, bytes)) => {
@@ -107,7 +103,7 @@ pub(crate) fn meta_of(state: &AppliedState) -> Result<SnapshotMeta, io::Error> {
 }
 
 impl StateMachine {
-    /// On an open engine. `applied` is told of every step.
+    /// Creates the state machine, which publishes every applied log id to `applied`.
     #[must_use]
     pub fn new(engine: Engine, applied: watch::Sender<Option<LogId>>, gate: SwitchGate, stop: StopReason) -> Self {
         applied.send_replace(engine.applied().log_id);
@@ -120,33 +116,27 @@ impl StateMachine {
         io::Error::other(error.to_string())
     }
 
-    fn publish(&self) {
-        self.applied.send_replace(self.engine.applied().log_id);
-    }
-
-    /// Applies a frame. Where a page that it changes is damaged, it waits for the repair.
-    async fn apply_repaired(&self, frame: &Frame) -> Result<Outcome, io::Error> {
+    /// Applies a frame. If it changes a damaged page, waits for the repair.
+    async fn apply_repaired(&self, frame: &Frame) -> Result<ApplyOutcome, io::Error> {
         let damage = |error: &ApplyError| match error {
             ApplyError::Storage(error) => Some(error.clone()),
             _ => None,
         };
-        let applied = match long_work::apply(&self.engine, frame).await {
-            Err(error) if damage(&error).is_some() => when_repaired(|| self.engine.apply(frame), damage).await,
+        let applied = match apply_frame(&self.engine, frame).await {
+            Err(error) if damage(&error).is_some() => {
+                when_repaired(REPAIR_TIMEOUT, || self.engine.apply(frame), damage).await
+            }
             applied => applied,
         };
-        self.outcome(frame, applied)
-    }
-
-    fn outcome(&self, frame: &Frame, applied: Result<Applied, ApplyError>) -> Result<Outcome, io::Error> {
         match applied {
-            Ok(Applied::Blank | Applied::Membership) => Ok(Outcome::NoPages),
-            Ok(Applied::Record { .. }) => Ok(Outcome::Applied),
-            Ok(Applied::Void) => Ok(Outcome::Void),
+            Ok(Applied::Blank | Applied::Membership) => Ok(ApplyOutcome::NoPages),
+            Ok(Applied::Record { .. }) => Ok(ApplyOutcome::Applied),
+            Ok(Applied::Void) => Ok(ApplyOutcome::Void),
             Err(error) => Err(self.fail(format!("entry {} could not be applied: {error}", frame.log_id()))),
         }
     }
 
-    /// Applies what the journal holds after the applied entry, up to `target`.
+    /// Applies the journal's entries up to and including `target`.
     async fn apply_up_to(&self, target: LogId) -> Result<(), io::Error> {
         loop {
             let next = self.engine.applied().log_id.map_or(LogIndex(0), |log_id| log_id.index.next());
@@ -154,7 +144,8 @@ impl StateMachine {
                 return Ok(());
             }
             let read = || self.engine.read_frames(next, target.index.next(), READ_BYTES);
-            let frames = when_repaired(read, |error| Some(error.clone())).await.map_err(storage_error)?;
+            let frames =
+                when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone())).await.map_err(storage_error)?;
             if frames.is_empty() {
                 return Err(self.fail(format!("the journal has no entry {next}, which is committed")));
             }
@@ -194,7 +185,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
-            // A long catching-up must let the other tasks of this thread run: heartbeats among them.
+            // Yield during a long catch-up, so that heartbeats keep flowing.
             tokio::task::consume_budget().await;
         }
         Ok(())
@@ -218,7 +209,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             Err(error) => self.gate.failed(error.to_string()),
         }
-        self.publish();
+        self.applied.send_replace(self.engine.applied().log_id);
         result
     }
 
@@ -241,4 +232,34 @@ impl RaftSnapshotBuilder<TypeConfig> for Declaration {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         Ok(Snapshot { meta: meta_of(&self.engine.checkpointed())?, snapshot: Ticket::Declared })
     }
+}
+
+/// A verified generation that is not installed yet.
+pub struct Seeded {
+    /// The engine's handle to the generation.
+    pub verified: VerifiedSeed,
+    /// Its last log id and membership.
+    pub meta: SnapshotMeta,
+    /// How much was received, in bytes.
+    pub bytes: u64,
+}
+
+/// Applies a frame, on a blocking thread if it touches many pages.
+///
+/// Most frames take microseconds, less than a thread switch. Freeing a tree can take seconds, which would delay
+/// heartbeats and elections on a single-threaded runtime.
+async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyError> {
+    if !is_long(frame) {
+        return engine.apply(frame);
+    }
+    let (engine, frame) = (engine.clone(), frame.clone());
+    match tokio::task::spawn_blocking(move || engine.apply(&frame)).await {
+        Ok(applied) => applied,
+        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+        Err(_) => Err(StorageError::Poisoned("the node is stopping".to_owned()).into()),
+    }
+}
+
+fn is_long(frame: &Frame) -> bool {
+    frame.kind() == FrameKind::Record && Record::pages_touched(frame.payload().bytes()) > MANY_PAGES
 }

@@ -1,8 +1,8 @@
-//! How long this node's disk takes to save a vote.
+//! Measures how long saving a vote takes.
 //!
-//! The core saves a vote and waits for it, in one queue with the frames: meanwhile it hears nobody and shows what it was.
-//! How long that takes says more of an election's length than anything else does, and [`mod@crate::failover`] goes by it.
-//! The last few saves count, since a disk changes; and one that is under way counts with the age it has.
+//! The save shares the journal's queue with frames. The core blocks on it, handles no messages and reports stale
+//! metrics. This latency dominates an election, so `cluster::failover` derives its timeouts from it. Only recent saves
+//! count, because disk latency varies.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// So many saves are remembered: an election that is tried again and again has some three on each node.
+/// The number of saves to remember. An election with retries takes about three per node.
 const REMEMBERED: usize = 8;
 
-/// The latest saves of this node. Clones show the same.
+/// The durations of recent saves. Clones share them.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct VoteSaves(Arc<Mutex<Saves>>);
 
@@ -22,7 +22,7 @@ pub(crate) struct VoteSaves(Arc<Mutex<Saves>>);
 struct Saves {
     done: VecDeque<Duration>,
     /// The core saves one vote at a time.
-    under_way: Option<Instant>,
+    in_flight: Option<Instant>,
 }
 
 /// Held while a vote is saved.
@@ -30,7 +30,7 @@ pub(crate) struct Saving<'a>(&'a VoteSaves);
 
 impl Drop for Saving<'_> {
     fn drop(&mut self) {
-        let since = self.0.0.lock().under_way.take();
+        let since = self.0.0.lock().in_flight.take();
         if let Some(since) = since {
             self.0.note(since.elapsed());
         }
@@ -38,13 +38,13 @@ impl Drop for Saving<'_> {
 }
 
 impl VoteSaves {
-    /// A save begins.
+    /// Starts timing a save.
     pub(crate) fn begin(&self) -> Saving<'_> {
-        self.0.lock().under_way = Some(Instant::now());
+        self.0.lock().in_flight = Some(Instant::now());
         Saving(self)
     }
 
-    /// A save took so long.
+    /// Records the duration of a save.
     pub(crate) fn note(&self, took: Duration) {
         let done = &mut self.0.lock().done;
         done.push_back(took);
@@ -55,14 +55,14 @@ impl VoteSaves {
 
     /// Whether a vote is being saved.
     pub(crate) fn is_saving(&self) -> bool {
-        self.0.lock().under_way.is_some()
+        self.0.lock().in_flight.is_some()
     }
 
-    /// The longest of the latest saves, the one under way among them.
+    /// The longest recent save, including one in progress.
     pub(crate) fn longest(&self) -> Duration {
         let saves = self.0.lock();
-        let under_way = saves.under_way.map(|since| since.elapsed());
-        saves.done.iter().copied().chain(under_way).max().unwrap_or_default()
+        let in_flight = saves.in_flight.map(|since| since.elapsed());
+        saves.done.iter().copied().chain(in_flight).max().unwrap_or_default()
     }
 }
 

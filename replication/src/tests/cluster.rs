@@ -1,7 +1,7 @@
-//! A cluster in one process: each node with a runtime, a directory and a port of its own, over loopback.
+//! An in-process cluster over loopback. Each node has its own runtime, directory and port.
 //!
-//! Killing a node drops its runtime: its connections break and its listener is gone, as with a process. Its disk is a
-//! door that forgets what was not synced by then.
+//! Killing a node drops its runtime, which closes its connections and listener as if a process had died. Its disk loses
+//! all unsynced writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
@@ -22,16 +22,15 @@ use tokio_stream::wrappers::TcpListenerStream;
 
 use super::support;
 use crate::cluster::seeding::SeedFrom;
-use crate::consensus::{Consensus, Leadership};
+use crate::consensus::Leadership;
 use crate::error::TxnError;
 use crate::node::Node;
-use crate::node::replica::Replica;
 use crate::options::NodeConfig;
 use crate::test_requests;
 
 pub(super) const TREE: &str = "t";
-/// Far above what anything here takes: a test that waits this long has failed.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// A generous timeout. A test that waits this long has failed.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct TestNode {
     pub(super) identity: NodeIdentity,
@@ -39,13 +38,13 @@ pub(super) struct TestNode {
     config: NodeConfig,
     pub(super) disk: LosingDisk,
     pub(super) node: Option<Node>,
-    /// What it is to be seeded from, from its next start on.
+    /// The preferred seed source, applied at the next start.
     pub(super) wish: SeedFrom,
     runtime: Option<Runtime>,
 }
 
 impl TestNode {
-    /// A new directory, a free port, started.
+    /// Starts a node on a new directory and a free port.
     pub(super) fn create(root: &Path, name: &str, raft_id: u64, config: &NodeConfig) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
@@ -59,7 +58,7 @@ impl TestNode {
         node
     }
 
-    /// A directory that `make` makes for an address, started.
+    /// Starts a node on the directory that `make` creates for its address.
     pub(super) fn in_directory(directory: &Path, make: impl FnOnce(&Path, &str)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         make(directory, &listener.local_addr().expect("bound").to_string());
@@ -88,14 +87,14 @@ impl TestNode {
         (self.node, self.runtime) = (Some(node), Some(runtime));
     }
 
-    /// Started again on its directory and address, behind another door: what the old one had not synced is gone.
+    /// Restarts the node on its directory and address, without its unsynced writes.
     pub(super) fn restart(&mut self) {
-        self.restart_behind(LosingDisk::new());
+        self.restart_on(LosingDisk::new());
     }
 
-    /// The same behind a door of the test's.
-    pub(super) fn restart_behind(&mut self, disk: LosingDisk) {
-        assert!(self.runtime.is_none(), "it runs");
+    /// Restarts the node on the given disk.
+    pub(super) fn restart_on(&mut self, disk: LosingDisk) {
+        assert!(self.runtime.is_none(), "the node is running");
         self.disk = disk;
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         let (engine, _) = Engine::open(disk, &self.directory, support::options()).expect("the directory opens");
@@ -103,35 +102,31 @@ impl TestNode {
         self.run(engine, listener);
     }
 
-    /// Gone, without a word to anybody, and without what was not synced.
+    /// Kills the node without notice. Unsynced writes are lost.
     pub(super) fn kill(&mut self) {
         self.disk.fail_syncs(true);
         self.disk.hang_syncs(false);
         self.disk.hang_reads(None);
         self.node = None;
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_timeout(PATIENCE);
+            runtime.shutdown_timeout(TIMEOUT);
         }
     }
 
-    pub(super) fn replica(&self) -> &Replica {
-        self.node().replica()
-    }
-
     pub(super) fn node(&self) -> &Node {
-        self.node.as_ref().expect("it runs")
+        self.node.as_ref().expect("the node is running")
     }
 
     pub(super) fn engine(&self) -> &Engine {
-        self.replica().engine()
+        self.node().engine()
     }
 
     pub(super) fn on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.runtime.as_ref().expect("it runs").block_on(work)
+        self.runtime.as_ref().expect("the node is running").block_on(work)
     }
 
     pub(super) fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.runtime.as_ref().expect("it runs").spawn(work)
+        self.runtime.as_ref().expect("the node is running").spawn(work)
     }
 
     pub(super) fn leading(&self) -> Option<Term> {
@@ -149,7 +144,7 @@ impl TestNode {
         }
     }
 
-    /// Puts one value, through this node, whoever leads.
+    /// Puts one value through this node, which forwards it if necessary.
     pub(super) fn put(&self, key: &str, value: &[u8]) -> Result<TxnResponse, TxnError> {
         let value = std::str::from_utf8(value).expect("tests write text");
         self.on(self.node().txn(test_requests::txn(vec![test_requests::put(TREE, key, value)])))
@@ -168,9 +163,9 @@ impl Drop for TestNode {
     }
 }
 
-/// The data file of a directory, which must pass the whole check.
+/// Runs the full check on a directory and returns its data file.
 fn clean_data(disk: &Arc<dyn Disk>, directory: &Path) -> Vec<u8> {
-    let report = check_directory(disk, directory, &mut |_| {}).expect("nobody runs on it");
+    let report = check_directory(disk, directory, &mut |_| {}).expect("the directory is not in use");
     assert!(report.is_clean(), "{} is not clean: {report:#?}", directory.display());
     let home = directory.join(format!("g{}", report.generation.expect("a node has one").0));
     std::fs::read(home.join("data")).expect("a data file")
@@ -182,7 +177,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Waits for `probe` to give something, and says what was waited for if it never does.
+/// Polls `probe` until it returns a value. Panics with the description on timeout.
 #[track_caller]
 pub(super) fn retry<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
@@ -190,7 +185,7 @@ pub(super) fn retry<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = probe() {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "never: {what}");
+        assert!(started.elapsed() < TIMEOUT, "never: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -198,7 +193,7 @@ pub(super) fn retry<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
 pub(super) struct TestCluster {
     pub(super) root: tempfile::TempDir,
     pub(super) nodes: Vec<TestNode>,
-    /// What was acknowledged last, by key.
+    /// The last acknowledged value of each key.
     written: Mutex<BTreeMap<String, Vec<u8>>>,
     closed: bool,
 }
@@ -213,12 +208,12 @@ impl TestCluster {
         Self::start_each(count, config, config)
     }
 
-    /// With a configuration for the first node, which leads in the beginning, and one for the others.
+    /// Uses one configuration for the first node, which is the initial leader, and another for the rest.
     pub(super) fn start_each(count: u64, first: &NodeConfig, config: &NodeConfig) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut cluster = Self { root, nodes: Vec::new(), written: Mutex::default(), closed: false };
         let first = TestNode::create(cluster.root.path(), "n1", 101, first);
-        first.on(first.replica().bootstrap()).expect("an empty log");
+        first.on(first.node().bootstrap()).expect("an empty log");
         cluster.nodes.push(first);
         for number in 2..=count {
             let node = TestNode::create(cluster.root.path(), &format!("n{number}"), 100 + number, config);
@@ -229,12 +224,12 @@ impl TestCluster {
         cluster
     }
 
-    /// Of one node that runs, and to which others of its cluster come.
+    /// Wraps a running node as a cluster that others can join.
     pub(super) fn around(root: tempfile::TempDir, first: TestNode) -> Self {
         Self { root, nodes: vec![first], written: Mutex::default(), closed: false }
     }
 
-    /// A new node of the first one's cluster, which becomes a voter.
+    /// Creates a node and adds it as a voter.
     pub(super) fn grow(&mut self, name: &str, raft_id: u64) {
         let identity =
             NodeIdentity { cluster_id: self.nodes[0].identity.cluster_id, ..support::identity(raft_id, name, "") };
@@ -247,15 +242,14 @@ impl TestCluster {
         self.wait_until_all_know();
     }
 
-    /// Waits until each node itself knows all as voters, by a membership that is committed, and has applied the leader's
-    /// last entry. The leader knows before: a node that has not heard yet that it votes takes itself for a learner, and
-    /// stands for no election when that leader goes.
+    /// Waits until every node has committed the full set of voters and applied the leader's last entry. A node that
+    /// does not know of its promotion yet would not campaign if the leader died.
     fn wait_until_all_know(&self) {
         let all: BTreeSet<u64> = self.nodes.iter().map(|node| node.identity.raft_id.0).collect();
         retry("every node knows all as voters and has what the leader has", || {
             let last = self.leader().engine().log_state().last;
             let knows = |node: &TestNode| {
-                let metrics = node.replica().core().metrics();
+                let metrics = node.node().core().metrics();
                 let committed = &metrics.committed_membership_config;
                 let settled = committed.membership().get_joint_config().len() == 1;
                 settled
@@ -272,13 +266,13 @@ impl TestCluster {
         let node = &self.nodes[index];
         retry("the node becomes a voter", || {
             let leader = self.leader();
-            let added = leader.on(leader.replica().add(&node.add_request(replace)));
-            let members = added.ok()?;
+            let added = leader.on(leader.node().add(node.add_request(replace)));
+            let members = added.ok()?.members;
             members.iter().any(|member| member.raft_id == node.identity.raft_id.0 && member.voter).then_some(())
         });
     }
 
-    /// Waits until a node leads that `is` says.
+    /// Waits for a leader that satisfies `is`.
     #[track_caller]
     pub(super) fn led_by(&self, is: impl Fn(usize) -> bool) -> usize {
         retry("the right node leads", || Some(self.leader_index()).filter(|leader| is(*leader)))
@@ -297,7 +291,7 @@ impl TestCluster {
             if let Some(index) = self.nodes.iter().position(|node| node.leading().is_some()) {
                 return index;
             }
-            assert!(started.elapsed() < PATIENCE, "nobody leads:\n{}", self.describe());
+            assert!(started.elapsed() < TIMEOUT, "no leader:\n{}", self.describe());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -306,12 +300,12 @@ impl TestCluster {
         let running = self.nodes.iter().filter_map(|node| node.node.as_ref());
         let lines = running.map(|node| {
             let shown = node.leadership().borrow().clone();
-            format!("{shown:?}, {}", node.replica().core().metrics())
+            format!("{shown:?}, {}", node.core().metrics())
         });
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Writes, on whoever leads, until it is committed.
+    /// Writes through the current leader, retrying until the write commits.
     #[track_caller]
     pub(super) fn write(&self, key: &str, value: &[u8]) -> TxnResponse {
         let answer = retry("a write is committed", || self.leader().put(key, value).ok());
@@ -319,9 +313,9 @@ impl TestCluster {
         answer
     }
 
-    /// The end of every test with a cluster. Nodes that are down, or have stopped, start again. Each member holds each
-    /// acknowledged write; all come to the same state and end in good order; their directories are clean, and their data
-    /// files equal byte for byte. Nodes that were removed are left alone.
+    /// Ends a cluster test. Restarts stopped members and checks that each has every acknowledged write and the same
+    /// state. After a clean shutdown, the directories must pass the check and the data files must be identical. Removed
+    /// nodes are ignored.
     #[track_caller]
     pub(super) fn close(mut self) {
         for node in &mut self.nodes {
@@ -331,7 +325,7 @@ impl TestCluster {
                 node.restart();
             }
         }
-        let members = self.leader().replica().members();
+        let members = self.leader().node().members();
         self.nodes.retain(|node| members.iter().any(|member| member.raft_id == node.identity.raft_id.0));
         let written = std::mem::take(&mut *self.written.lock());
         for node in &self.nodes {
@@ -340,7 +334,7 @@ impl TestCluster {
             });
         }
         self.assert_equal();
-        // Followers first: a leader that goes while others are there is replaced, for nothing.
+        // Stop the followers first, to avoid a needless election.
         let leader = self.leader_index();
         self.nodes.swap(0, leader);
         for node in self.nodes.iter_mut().rev() {
@@ -355,7 +349,7 @@ impl TestCluster {
         self.closed = true;
     }
 
-    /// Waits until all running nodes have applied the same, and compares it.
+    /// Waits until all running nodes have applied the same entry, and compares their states.
     #[track_caller]
     pub(super) fn assert_equal(&self) {
         let running = || self.nodes.iter().filter(|node| node.node.is_some());
@@ -367,7 +361,7 @@ impl TestCluster {
             assert_eq!(pair[0].1, pair[1].1, "{} and {} differ", pair[0].0, pair[1].0);
         }
         for node in running().filter(|node| node.leading().is_none()) {
-            let leadership = node.replica().leadership().borrow().clone();
+            let leadership = node.node().leadership().borrow().clone();
             assert!(
                 !matches!(leadership, Leadership::Stopped { .. }),
                 "{} stopped: {leadership:?}",

@@ -1,10 +1,11 @@
-//! What a node does with a disk that is slow to sync, hangs, fails or forgets.
+//! Disks that are slow, hang, fail or lose writes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_engine::env::LosingDisk;
 use calamus_engine::ids::LogId;
+use calamus_engine::replica::FailPoints;
 use calamus_proto::v1::Consistency;
 use futures::FutureExt;
 use openraft::entry::RaftEntry;
@@ -15,20 +16,19 @@ use super::cluster::{TestCluster, retry};
 use super::support;
 use crate::consensus::Leadership;
 use crate::options::NodeConfig;
-use crate::raft::log_store::{Early, LogStore, SwitchGate};
+use crate::raft::log_store::{LogStore, SwitchGate};
 use crate::test_requests::{put, txn};
-use crate::types::convert::to_raft_log_id;
-use crate::types::{Entry, TypeConfig};
+use crate::types::{Entry, TypeConfig, to_raft_log_id};
 
-/// Appends while syncs hang, and looks who was told what.
-async fn append_while_syncs_hang(early: Early) {
+/// Appends and votes while syncs hang, and checks that neither is acknowledged.
+async fn append_while_syncs_hang(fail_points: FailPoints) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
     let engine =
         support::create(Arc::new(disk.clone()), &directory.path().join("n"), &support::identity(1, "n", "h:1"));
-    let mut store = LogStore::new(engine.clone(), SwitchGate::default(), early);
+    let mut store = LogStore::new(engine.clone(), SwitchGate::default(), fail_points);
     disk.hang_syncs(true);
-    let (sender, mut told) = TypeConfig::oneshot();
+    let (sender, mut flushed) = TypeConfig::oneshot();
     let entry = Entry::new_blank(to_raft_log_id(LogId::new(1, 0)));
     store.append([entry], IOFlushed::signal(sender)).await.expect("queued");
     assert_eq!(engine.log_state().last, Some(LogId::new(1, 0)), "it can be read at once");
@@ -36,13 +36,13 @@ async fn append_while_syncs_hang(early: Early) {
         let vote = openraft::impls::Vote::new(3, 1);
         store.save_vote(&vote).await.expect("saved");
     });
-    let early = (&mut told).now_or_never().is_some() || (&mut vote).now_or_never().is_some();
+    let early = (&mut flushed).now_or_never().is_some() || (&mut vote).now_or_never().is_some();
     let durable = engine.log_state().durable;
-    // Before any assert: a sync that hangs for ever would keep the test from failing.
+    // Release the syncs before asserting, or a failing test would hang.
     disk.hang_syncs(false);
     assert_eq!(durable, None);
     assert!(!early, "an acknowledgement before the sync");
-    told.await.expect("told").expect("durable");
+    flushed.await.expect("the callback runs").expect("durable");
     vote.await;
     assert_eq!(engine.log_state().durable, Some(LogId::new(1, 0)));
     assert_eq!(engine.vote().map(|vote| vote.term.0), Some(3));
@@ -50,29 +50,31 @@ async fn append_while_syncs_hang(early: Early) {
 
 #[tokio::test]
 async fn nothing_is_acknowledged_before_its_sync() {
-    append_while_syncs_hang(Early::default()).await;
+    append_while_syncs_hang(FailPoints::default()).await;
 }
 
+#[cfg(feature = "mutants")]
 #[tokio::test]
 #[should_panic(expected = "an acknowledgement before the sync")]
 async fn acknowledging_before_the_sync_is_found() {
-    append_while_syncs_hang(Early { frames: true, ..Early::default() }).await;
+    append_while_syncs_hang(FailPoints::new("acknowledge_before_sync")).await;
 }
 
+#[cfg(feature = "mutants")]
 #[tokio::test]
 #[should_panic(expected = "an acknowledgement before the sync")]
-async fn a_planted_vote_before_its_sync_is_found() {
-    append_while_syncs_hang(Early { votes: true, ..Early::default() }).await;
+async fn an_injected_vote_before_its_sync_is_found() {
+    append_while_syncs_hang(FailPoints::new("vote_not_synced")).await;
 }
 
 #[tokio::test]
-async fn a_vote_that_is_saved_counts_with_the_time_that_it_takes() {
+async fn the_duration_of_a_vote_save_is_recorded() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
     let engine =
         support::create(Arc::new(disk.clone()), &directory.path().join("n"), &support::identity(1, "n", "h:1"));
-    let mut store = LogStore::new(engine, SwitchGate::default(), Early::default());
-    let saves = store.vote_saves().clone();
+    let mut store = LogStore::new(engine, SwitchGate::default(), FailPoints::default());
+    let saves = store.vote_saves.clone();
     assert!(!saves.is_saving());
     disk.hang_syncs(true);
     let mut vote = Box::pin(async move {
@@ -81,7 +83,7 @@ async fn a_vote_that_is_saved_counts_with_the_time_that_it_takes() {
     });
     let early = (&mut vote).now_or_never().is_some();
     let (saving, began) = (saves.is_saving(), saves.longest());
-    // The clock goes on, and so does the save.
+    // The measured duration grows while the save hangs.
     let hung = retry("it takes longer", || Some(saves.longest()).filter(|now| *now > began));
     disk.hang_syncs(false);
     vote.await;
@@ -96,7 +98,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let hung = cluster.leader_index();
     let node = &cluster.nodes[hung];
     node.disk.hang_syncs(true);
-    // Something that needs a sync; nobody waits for it here.
+    // Trigger a sync without waiting for it.
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
     let moved = retry("another node leads", || {
@@ -124,7 +126,8 @@ fn short_timeouts() -> NodeConfig {
     }
 }
 
-/// Three nodes, of which the first leader's syncs hang; another leads. Returns the hung one, and when it began.
+/// Hangs the leader's syncs in a cluster of three, and waits for a new leader. Returns the hung node and the start
+/// time.
 fn hung_and_replaced() -> (TestCluster, usize, Instant) {
     let cluster = TestCluster::start_with(3, &short_timeouts());
     cluster.write("before", b"x");
@@ -155,7 +158,7 @@ fn a_leader_that_was_replaced_while_its_disk_hung_is_a_follower_when_it_comes_ba
 }
 
 #[test]
-fn a_node_whose_disk_never_comes_back_says_so_and_gathers_no_readers() {
+fn a_node_whose_disk_never_recovers_reports_it_and_queues_no_readers() {
     let (cluster, hung, _) = hung_and_replaced();
     let node = &cluster.nodes[hung];
     let reads = || node.on(async { node.node().read(Consistency::Linearizable).await.err() });
@@ -174,7 +177,7 @@ fn a_node_whose_disk_never_comes_back_says_so_and_gathers_no_readers() {
     assert!(why.contains("sync hangs"), "{why}");
     assert!(status.contains("sync hangs"), "{status}");
     assert_eq!(refused.reason, crate::error::reason::STOPPING, "{refused}");
-    assert!(most <= 4, "{most} readers wait, of which each had given up before the next came");
+    assert!(most <= 4, "{most} cancelled readers are still queued");
     cluster.close();
 }
 
@@ -191,7 +194,7 @@ fn a_leader_with_a_hanging_disk_and_no_successor_stops() {
         _ => None,
     });
     assert!(why.contains("sync hangs"), "{why}");
-    // Local reads go on.
+    // Local reads continue.
     let local = node.on(node.node().read(Consistency::Local));
     assert_eq!(node.get("before").as_deref(), Some(&b"x"[..]));
     assert!(local.is_ok(), "{:?}", local.err());
@@ -240,7 +243,7 @@ fn a_node_that_cannot_sync_its_data_file_stops_and_leadership_moves() {
         assert!(why.contains("storage has failed") && why.contains("told to fail"), "{why}");
         cluster.write("after", round.as_bytes());
         assert_ne!(cluster.leader_index(), failed, "another leads");
-        assert_eq!(cluster.nodes[failed].get(round).as_deref(), Some(&b"y"[..]), "local reads go on");
+        assert_eq!(cluster.nodes[failed].get(round).as_deref(), Some(&b"y"[..]), "local reads continue");
         cluster.nodes[failed].kill();
         cluster.nodes[failed].restart();
         cluster.write("later", round.as_bytes());

@@ -1,4 +1,4 @@
-//! Nodes whose disks are full: what goes on, what is refused and how, and that nobody has to be started again.
+//! Full disks: which requests succeed, which are rejected, and recovery without a restart.
 
 use calamus_engine::SpaceLevel;
 use calamus_engine::env::LosingDisk;
@@ -30,12 +30,12 @@ fn delete_key(cluster: &TestCluster, key: &str) -> Result<TxnResponse, TxnError>
     leader.on(leader.node().txn(txn(vec![delete(TREE, key)])))
 }
 
-/// Waits until whoever leads refuses what grows, and looks at how it says that.
+/// Waits until the leader rejects growth, and checks the error.
 fn wait_for_refusal(cluster: &TestCluster) -> TxnError {
     let mut attempts = 0;
-    let error = retry("growth is refused for want of space", || {
+    let error = retry("growth is refused for lack of space", || {
         attempts += 1;
-        // Until the leader has heard of it, they are taken.
+        // Writes succeed until the leader learns of the shortage.
         match cluster.leader().put(&format!("attempt{attempts}"), &VALUE) {
             Err(error) if error.reason == reason::DISK_FULL => Some(error),
             _ => None,
@@ -46,7 +46,7 @@ fn wait_for_refusal(cluster: &TestCluster) -> TxnError {
 }
 
 #[test]
-fn a_full_follower_refuses_frames_holds_nobody_up_and_catches_up_when_there_is_space() {
+fn a_full_follower_rejects_frames_blocks_nothing_and_catches_up_later() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
     let full = (cluster.leader_index() + 1) % 3;
@@ -54,16 +54,16 @@ fn a_full_follower_refuses_frames_holds_nobody_up_and_catches_up_when_there_is_s
     node.disk.set_space_limit(Some(0));
     retry("it is short of space", || (level(node) == SpaceLevel::DeletesOnly).then_some(()));
     let mut written = 0;
-    retry("it is behind and has no room for more", || {
+    retry("it lags and has no space left", || {
         cluster.write(&format!("k{written}"), &VALUE);
         written += 1;
         let leader = cluster.leader();
-        let refused = !leader.replica().core().peers.spaces.pause(node.identity.raft_id.0).is_zero();
+        let refused = !leader.node().core().peers.spaces.pause(node.identity.raft_id.0).is_zero();
         (refused && last_index(node) + 20 < last_index(leader)).then_some(())
     });
     assert_takes_part(node);
     assert_ne!(cluster.leader_index(), full);
-    retry("what it has taken, it has", || {
+    retry("it has stored the frames that it accepted", || {
         let log = node.engine().log_state();
         (log.durable == log.last).then_some(())
     });
@@ -92,12 +92,12 @@ fn a_leader_that_is_short_of_space_hands_over_to_one_that_is_not() {
 }
 
 #[test]
-fn a_quorum_that_is_full_refuses_growth_takes_deletes_and_goes_on_when_there_is_space() {
+fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
     let mut cluster = TestCluster::start(3);
     for key in 0..8 {
         cluster.write(&format!("k{key}"), &VALUE);
     }
-    // The leader has space: it is told by the others.
+    // The leader has space, so it learns of the shortage from its followers.
     let leader = cluster.leader_index();
     let full = [(leader + 1) % 3, (leader + 2) % 3];
     for node in full {
@@ -106,18 +106,18 @@ fn a_quorum_that_is_full_refuses_growth_takes_deletes_and_goes_on_when_there_is_
     let error = wait_for_refusal(&cluster);
     assert!(error.message.contains("deletes only") && error.message.contains("Free space"), "{error}");
     assert!(full.iter().any(|node| error.message.contains(&cluster.nodes[*node].identity.name)), "{error}");
-    // Reads go on, of all kinds.
+    // All kinds of reads still work.
     let node = cluster.leader();
     assert!(node.on(node.node().read(Consistency::Linearizable)).is_ok());
-    retry("a delete is taken", || delete_key(&cluster, "attempt1").ok());
+    retry("a delete is accepted", || delete_key(&cluster, "attempt1").ok());
     // Killed and started again on disks that are still full.
     for node in full {
         cluster.nodes[node].kill();
         let disk = LosingDisk::new();
         disk.set_space_limit(Some(0));
-        cluster.nodes[node].restart_behind(disk);
+        cluster.nodes[node].restart_on(disk);
     }
-    retry("a delete is taken", || delete_key(&cluster, "attempt2").ok());
+    retry("a delete is accepted", || delete_key(&cluster, "attempt2").ok());
     wait_for_refusal(&cluster);
     for node in full {
         assert_takes_part(&cluster.nodes[node]);
@@ -128,9 +128,9 @@ fn a_quorum_that_is_full_refuses_growth_takes_deletes_and_goes_on_when_there_is_
     cluster.close();
 }
 
-/// All nodes on one disk, as in a trial: nobody is better off, so nobody hands over.
+/// All nodes share one disk, as in a local trial, so a leadership transfer would not help.
 #[test]
-fn where_all_are_full_nothing_moves_and_all_goes_on_when_there_is_space() {
+fn a_full_cluster_keeps_its_leader_and_recovers() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
     let term = cluster.leader().leading();
@@ -139,10 +139,10 @@ fn where_all_are_full_nothing_moves_and_all_goes_on_when_there_is_space() {
     }
     wait_for_refusal(&cluster);
     for node in &cluster.nodes {
-        retry("it has looked", || (level(node) != SpaceLevel::Normal).then_some(()));
+        retry("it has noticed the shortage", || (level(node) != SpaceLevel::Normal).then_some(()));
     }
     wait_for_refusal(&cluster);
-    assert_eq!(cluster.leader().leading(), term, "leadership moves to nobody who is full, too");
+    assert_eq!(cluster.leader().leading(), term, "leadership does not move to another full node");
     for node in &cluster.nodes {
         node.disk.set_space_limit(None);
     }

@@ -1,4 +1,4 @@
-//! What may change the membership, and what whoever is left out of it is told.
+//! Membership changes, and the notification of removed nodes.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use calamus_proto::v1::{AddRequest, RemoveRequest};
 use super::cluster::{TestCluster, TestNode, retry};
 use super::support::CLUSTER;
 use crate::cluster::membership::PROMOTION_TICK;
-use crate::node_error::NodeError;
+use crate::error::NodeError;
 use crate::options::NodeConfig;
 use crate::types::Aim;
 
@@ -17,7 +17,7 @@ const OBSERVER: i32 = proto::Aim::Observer as i32;
 fn add(cluster: &TestCluster, request: &AddRequest) -> Result<(), NodeError> {
     retry("a leader answers", || {
         let leader = cluster.leader();
-        let result = leader.on(leader.replica().add(request)).map(drop);
+        let result = leader.on(leader.node().add(request.clone())).map(drop);
         (!matches!(result, Err(NodeError::NotLeader { .. }))).then_some(result)
     })
 }
@@ -45,15 +45,15 @@ fn a_node_that_answers_is_neither_replaced_nor_moved() {
     let elsewhere = AddRequest { address: "127.0.0.1:1".to_owned(), ..known.clone() };
     assert!(refused(add(&cluster, &elsewhere)).contains("still answers"));
     assert!(refused(add(&cluster, &AddRequest { aim: OBSERVER, ..known })).contains("votes already"));
-    assert_eq!(cluster.leader().replica().members().len(), 3);
-    // Once it is gone it moves, and whoever tells so does not make an observer of it.
+    assert_eq!(cluster.leader().node().members().len(), 3);
+    // Once the node is down, its address can change. The move does not change its aim.
     cluster.nodes[living].kill();
     retry("it moves", || add(&cluster, &AddRequest { aim: OBSERVER, ..elsewhere.clone() }).ok());
     let leader = cluster.leader();
-    let membership = leader.replica().core().membership();
+    let membership = leader.node().core().membership();
     let node = membership.get_node(&elsewhere.raft_id).expect("a member");
     assert_eq!((node.address.as_str(), node.aim), ("127.0.0.1:1", Aim::Voter));
-    assert!(leader.replica().members().iter().all(|member| member.voter));
+    assert!(leader.node().members().iter().all(|member| member.voter));
     retry("it moves back", || add(&cluster, &cluster.nodes[living].add_request(false)).ok());
     cluster.close();
 }
@@ -65,7 +65,7 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     let name = cluster.nodes[replaced].identity.name.clone();
     cluster.nodes[replaced].kill();
     let other = TestNode::create(cluster.root.path(), &name, 900, &NodeConfig::default());
-    // The old one is back before the new one is promoted: it is not promoted until the old one is gone again.
+    // The old node returns before the promotion, which must then wait until it is down again.
     let request = AddRequest { aim: OBSERVER, ..other.add_request(true) };
     retry("it is added", || add(&cluster, &request).ok());
     cluster.nodes[replaced].restart();
@@ -77,13 +77,13 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     while started.elapsed() < PROMOTION_TICK * 10 {
         cluster.write("k", format!("{round}").as_bytes());
         let leader = cluster.leader();
-        let votes = leader.replica().members().iter().any(|member| member.raft_id == 900 && member.voter);
+        let votes = leader.node().members().iter().any(|member| member.raft_id == 900 && member.voter);
         assert!(!votes, "both nodes called {name} run");
         round += 1;
     }
     cluster.nodes[replaced].kill();
     retry("the new one votes", || {
-        let members = cluster.leader().replica().members();
+        let members = cluster.leader().node().members();
         (members.len() == 3 && members.iter().any(|member| member.raft_id == 900 && member.voter)).then_some(())
     });
     cluster.nodes[replaced] = other;
@@ -92,7 +92,7 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
 }
 
 #[test]
-fn what_no_node_could_use_is_invalid() {
+fn malformed_add_requests_are_invalid() {
     let cluster = TestCluster::start(1);
     let right =
         AddRequest { name: "n2".to_owned(), raft_id: 7, address: "127.0.0.1:1".to_owned(), ..Default::default() };
@@ -110,15 +110,15 @@ fn what_no_node_could_use_is_invalid() {
 fn remove(cluster: &TestCluster, request: &RemoveRequest) -> Result<(), NodeError> {
     retry("a leader answers", || {
         let leader = cluster.leader();
-        let result = leader.on(leader.replica().remove(request)).map(drop);
+        let result = leader.on(leader.node().remove(request.clone())).map(drop);
         (!matches!(result, Err(NodeError::NotLeader { .. }))).then_some(result)
     })
 }
 
-/// With one of three dead, taking out another one that lives leaves one of two. That cannot be committed. By force the dead
-/// one goes as well, so that the cluster works on; its id has to be typed out for that.
+/// With one of three voters dead, removing a live one leaves no quorum. Forcing the change with the cluster id also
+/// removes the dead voter, so the cluster keeps working.
 #[test]
-fn a_removal_that_leaves_no_quorum_is_refused_and_by_force_goes_on_without_the_dead() {
+fn a_removal_that_leaves_no_quorum_needs_force_and_removes_the_dead_voters() {
     let mut cluster = TestCluster::start(3);
     let (leader, dead) = (cluster.leader_index(), follower(&cluster));
     let living = 3 - leader - dead;
@@ -130,37 +130,37 @@ fn a_removal_that_leaves_no_quorum_is_refused_and_by_force_goes_on_without_the_d
     let wrong = RemoveRequest { force_cluster_id: "yes".to_owned(), ..request.clone() };
     let result = remove(&cluster, &wrong);
     assert!(matches!(result, Err(NodeError::Invalid(_))), "{result:?}");
-    assert_eq!(cluster.leader().replica().members().len(), 3);
+    assert_eq!(cluster.leader().node().members().len(), 3);
     cluster.write("k", b"nothing was changed");
     let forced = RemoveRequest { force_cluster_id: CLUSTER.to_string(), ..request };
     assert!(remove(&cluster, &forced).is_ok());
-    let left = cluster.leader().replica().members();
+    let left = cluster.leader().node().members();
     assert!(left.len() == 1 && left[0].raft_id == cluster.nodes[leader].identity.raft_id.0, "{left:?}");
     cluster.write("k", b"the cluster works on");
     let last = RemoveRequest { name: left[0].name.clone(), force_cluster_id: CLUSTER.to_string() };
-    let why = refused(cluster.leader().on(cluster.leader().replica().remove(&last)).map(drop));
+    let why = refused(cluster.leader().on(cluster.leader().node().remove(last.clone())).map(drop));
     assert!(why.contains("the last voter"), "{why}");
-    // It is back, and is told that it was taken out.
+    // The dead node returns and learns of its removal.
     cluster.nodes[dead].restart();
     retry("it knows", || {
         let node = &cluster.nodes[dead];
-        drop(node.on(async { node.replica().wait_ready(Duration::from_millis(200)).await }));
+        drop(node.on(async { node.node().wait_ready(Duration::from_millis(200)).await }));
         node.node().status().state.contains("removed or replaced").then_some(())
     });
     cluster.close();
 }
 
-/// Waits until the leader says of a change that it has happened.
+/// Waits until the leader reports a change as done.
 fn happens(what: &str, ask: impl Fn(&TestNode) -> Result<proto::ChangeResponse, NodeError>, cluster: &TestCluster) {
     retry(what, || ask(cluster.leader()).ok().filter(|answer| answer.done));
 }
 
 fn is_voter(cluster: &TestCluster, raft_id: u64) -> bool {
-    cluster.leader().replica().members().iter().any(|member| member.raft_id == raft_id && member.voter)
+    cluster.leader().node().members().iter().any(|member| member.raft_id == raft_id && member.voter)
 }
 
 #[test]
-fn a_learner_that_is_held_votes_when_it_is_promoted_and_an_observed_voter_goes_on_receiving() {
+fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     let mut cluster = TestCluster::start(3);
     let other = TestNode::create(cluster.root.path(), "n4", 104, &NodeConfig::default());
     let held = AddRequest { aim: proto::Aim::Learner.into(), ..other.add_request(true) };
@@ -171,20 +171,20 @@ fn a_learner_that_is_held_votes_when_it_is_promoted_and_an_observed_voter_goes_o
     let (started, mut round) = (Instant::now(), 0);
     while started.elapsed() < PROMOTION_TICK * 10 {
         cluster.write("k", format!("{round}").as_bytes());
-        assert!(!is_voter(&cluster, 104), "it was to stay a learner");
+        assert!(!is_voter(&cluster, 104), "it must stay a learner");
         round += 1;
     }
-    // Asked again as a node does that joins: it does not take back what it is.
+    // A repeated join request does not change the aim.
     let request = proto::PromoteRequest { name: "n4".to_owned() };
-    happens("n4 votes", |leader| leader.on(leader.replica().promote(&request)), &cluster);
+    happens("n4 votes", |leader| leader.on(leader.node().promote(request.clone())), &cluster);
     assert!(is_voter(&cluster, 104));
     assert!(add(&cluster, &held).is_ok() && is_voter(&cluster, 104));
 
     let leader = cluster.leader();
     let (name, id) = (leader.identity.name.clone(), leader.identity.raft_id.0);
     let request = proto::ObserveRequest { name, ..Default::default() };
-    happens("the leader of before observes", |leader| leader.on(leader.replica().observe(&request)), &cluster);
-    let members = cluster.leader().replica().members();
+    happens("the former leader is an observer", |leader| leader.on(leader.node().observe(request.clone())), &cluster);
+    let members = cluster.leader().node().members();
     let observer = members.iter().find(|member| member.raft_id == id).expect("still a member");
     assert!(!observer.voter && observer.aim() == proto::Aim::Observer && members.len() == 4, "{members:?}");
     assert_ne!(cluster.leader().identity.raft_id.0, id, "an observer does not lead");
@@ -197,7 +197,7 @@ fn a_learner_that_is_held_votes_when_it_is_promoted_and_an_observed_voter_goes_o
 }
 
 #[test]
-fn an_observer_is_not_made_where_no_quorum_would_be_left() {
+fn a_demotion_that_leaves_no_quorum_is_rejected() {
     let mut cluster = TestCluster::start(3);
     let (leader, dead) = (cluster.leader_index(), follower(&cluster));
     let name = cluster.nodes[3 - leader - dead].identity.name.clone();
@@ -205,7 +205,7 @@ fn an_observer_is_not_made_where_no_quorum_would_be_left() {
     let request = proto::ObserveRequest { name, ..Default::default() };
     let why = retry("a leader answers", || {
         let leader = cluster.leader();
-        match leader.on(leader.replica().observe(&request)) {
+        match leader.on(leader.node().observe(request.clone())) {
             Err(NodeError::Refused(why)) => Some(why),
             Err(NodeError::NotLeader { .. }) => None,
             other => panic!("{other:?}"),
@@ -216,7 +216,7 @@ fn an_observer_is_not_made_where_no_quorum_would_be_left() {
     cluster.close();
 }
 
-/// A node of another name takes the place of `old` (dead or alive) in one change: at no time are there four voters.
+/// Replaces `old`, dead or alive, with a node of another name. There are never four voters.
 fn is_replaced(dead: bool) {
     let mut cluster = TestCluster::start(3);
     cluster.write("k", b"before");
@@ -229,16 +229,16 @@ fn is_replaced(dead: bool) {
     let request = proto::ReplaceRequest { old: name, new: Some(new.add_request(false)), old_may_be_alive: false };
     if !dead {
         let leader = cluster.leader();
-        let why = refused(leader.on(leader.replica().replace(&request)).map(drop));
+        let why = refused(leader.on(leader.node().replace(request.clone())).map(drop));
         assert!(why.contains("--old-may-be-alive"), "{why}");
     }
     let request = proto::ReplaceRequest { old_may_be_alive: !dead, ..request };
     retry("n4 took its place", || {
         let leader = cluster.leader();
-        let answer = leader.on(leader.replica().replace(&request)).ok()?;
+        let answer = leader.on(leader.node().replace(request.clone())).ok()?;
         let new = proto::AddRequest { name: "n5".to_owned(), raft_id: 105, ..new.add_request(false) };
         let second = proto::ReplaceRequest { new: Some(new), ..request.clone() };
-        assert!(leader.on(leader.replica().replace(&second)).is_err(), "two take one place");
+        assert!(leader.on(leader.node().replace(second.clone())).is_err(), "two nodes replace one member");
         let voters = answer.members.iter().filter(|member| member.voter).count();
         assert!(voters <= 3, "{:?}", answer.members);
         let has_old = answer.members.iter().any(|member| member.raft_id == old_id);
@@ -247,9 +247,9 @@ fn is_replaced(dead: bool) {
     });
     assert!(is_voter(&cluster, 104));
     if !dead {
-        retry("the old one is told", || {
+        retry("the old node learns of its removal", || {
             let node = &cluster.nodes[old];
-            drop(node.on(async { node.replica().wait_ready(Duration::from_millis(200)).await }));
+            drop(node.on(async { node.node().wait_ready(Duration::from_millis(200)).await }));
             node.node().status().state.contains("removed or replaced").then_some(())
         });
     }
@@ -264,7 +264,7 @@ fn a_node_that_is_gone_is_replaced_by_one_of_another_name() {
 }
 
 #[test]
-fn a_node_that_lives_is_replaced_only_if_that_is_said_and_is_told() {
+fn a_live_node_is_replaced_only_on_request_and_is_notified() {
     is_replaced(false);
 }
 
@@ -283,19 +283,19 @@ fn a_change_that_was_begun_when_the_consensus_ended_is_unknown() {
         aim: OBSERVER,
         ..Default::default()
     };
-    let replica = node.replica().clone();
-    let adding = node.spawn(async move { replica.add(&request).await });
-    retry("the change stands in the log, or it is too late", || {
+    let handle = node.node().clone();
+    let adding = node.spawn(async move { handle.add(request.clone()).await });
+    retry("the change is in the log or has finished", || {
         ((node.engine().log_state().last > before) || adding.is_finished()).then_some(())
     });
-    node.on(node.replica().core().shutdown("the test ends it"));
+    node.on(node.node().core().shutdown("the test ends it"));
     let result = node.on(adding).expect("no panic");
     assert!(matches!(result, Err(NodeError::Unknown(_))), "{result:?}");
     cluster.close();
 }
 
-/// Removes a node that is down and starts it again, with the leader that it knows or with another.
-fn is_told_of_its_removal(leader_moves: bool) {
+/// Removes a stopped node and restarts it, under the same leader or a new one.
+fn learns_of_its_removal(leader_moves: bool) {
     let mut cluster = TestCluster::start(3);
     cluster.write("k", b"v");
     cluster.assert_equal();
@@ -304,17 +304,17 @@ fn is_told_of_its_removal(leader_moves: bool) {
     cluster.nodes[removed].kill();
     retry("it is removed", || {
         let leader = cluster.leader();
-        drop(leader.on(leader.replica().remove(&request)));
-        let members = cluster.leader().replica().members();
+        drop(leader.on(leader.node().remove(request.clone())));
+        let members = cluster.leader().node().members();
         members.iter().all(|member| member.name != request.name).then_some(())
     });
     if leader_moves {
         let leader = cluster.leader();
-        let other = leader.replica().members().into_iter().find(|member| member.name != leader.identity.name);
+        let other = leader.node().members().into_iter().find(|member| member.name != leader.identity.name);
         let other = other.expect("two are left").name;
         retry("the other leads", || {
             let leader = cluster.leader();
-            drop(leader.on(leader.replica().transfer(&other)));
+            drop(leader.on(crate::cluster::leadership::transfer(leader.node().core(), &other)));
             (cluster.leader().identity.name == other).then_some(())
         });
     }
@@ -322,7 +322,7 @@ fn is_told_of_its_removal(leader_moves: bool) {
     let node = &cluster.nodes[removed];
     let status = retry("it knows", || {
         // As the server does at its start.
-        drop(node.on(async { node.replica().wait_ready(Duration::from_millis(200)).await }));
+        drop(node.on(async { node.node().wait_ready(Duration::from_millis(200)).await }));
         let status = node.node().status();
         status.state.contains("removed or replaced").then_some(status)
     });
@@ -333,11 +333,11 @@ fn is_told_of_its_removal(leader_moves: bool) {
 }
 
 #[test]
-fn a_node_that_was_removed_while_it_was_gone_says_so_when_it_is_back() {
-    is_told_of_its_removal(false);
+fn a_node_removed_while_down_reports_it_after_a_restart() {
+    learns_of_its_removal(false);
 }
 
 #[test]
-fn so_does_one_that_comes_back_to_another_leader() {
-    is_told_of_its_removal(true);
+fn a_removed_node_also_learns_it_from_a_new_leader() {
+    learns_of_its_removal(true);
 }

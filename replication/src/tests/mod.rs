@@ -1,4 +1,4 @@
-//! Tests of the binding as a whole, on real files and loopback.
+//! Integration tests of this crate, on real files and loopback connections.
 
 mod cluster;
 mod disk;

@@ -1,4 +1,4 @@
-//! What a node does with messages that are not for it, or not right: it names them and changes nothing.
+//! A node rejects misaddressed and invalid messages without changing its state.
 
 use calamus_engine::ids::{ClusterId, LogId, RaftId};
 use calamus_engine::journal::frame::{CHAIN_START, Frame, FrameKind, Payload};
@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use super::cluster::TestNode;
 use super::support::CLUSTER;
 use crate::options::NodeConfig;
-use crate::types::convert;
+use crate::types;
 
 const SENDER: RaftId = RaftId(77);
 
@@ -19,7 +19,7 @@ struct Lone {
     node: TestNode,
 }
 
-/// A node with an empty log that knows nobody.
+/// A node with an empty log and no peers.
 fn lone() -> Lone {
     let root = tempfile::tempdir().expect("a temporary directory");
     let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
@@ -32,7 +32,7 @@ impl Lone {
     }
 
     fn envelope(&self) -> wire::Envelope {
-        convert::envelope(CLUSTER, SENDER, self.node.identity.raft_id)
+        types::envelope(CLUSTER, SENDER, self.node.identity.raft_id)
     }
 
     fn append(&self, frames: Vec<Frame>) -> wire::AppendRequest {
@@ -41,7 +41,7 @@ impl Lone {
             vote: Some(wire::Vote { term: 1, node_id: SENDER.0, committed: true }),
             previous: None,
             previous_chain: None,
-            frames: frames.iter().map(convert::frame_to_wire).collect(),
+            frames: frames.iter().map(types::frame_to_wire).collect(),
             committed: None,
         }
     }
@@ -50,7 +50,7 @@ impl Lone {
         wire::VoteRequest { envelope: Some(self.envelope()), vote: Some(vote), last_log: None, leader_transfer }
     }
 
-    /// What a stream with only this request is answered.
+    /// Sends one request on a new stream and returns the response.
     async fn send(&self, request: wire::AppendRequest) -> Result<wire::AppendResponse, tonic::Status> {
         let mut answers = self.client().await.append(tokio_stream::iter([request])).await?.into_inner();
         Ok(answers.message().await?.expect("an answer"))
@@ -64,7 +64,7 @@ impl Lone {
 
 fn frames() -> Vec<Frame> {
     let first = Frame::encode(FrameKind::Blank, LogId::new(1, 0), None, CHAIN_START, Payload::new(bytes::Bytes::new()));
-    let payload = Payload::new(bytes::Bytes::from_static(b"no record, but nobody applies it"));
+    let payload = Payload::new(bytes::Bytes::from_static(b"not a record, but never applied"));
     let second = Frame::encode(FrameKind::Record, LogId::new(1, 1), None, first.chain(), payload);
     vec![first, second]
 }
@@ -73,9 +73,9 @@ fn frames() -> Vec<Frame> {
 fn messages_of_another_cluster_or_for_another_node_are_refused() {
     let lone = lone();
     let wrong = [
-        convert::envelope(ClusterId(1), SENDER, lone.node.identity.raft_id),
-        convert::envelope(CLUSTER, SENDER, RaftId(102)),
-        convert::envelope(CLUSTER, lone.node.identity.raft_id, lone.node.identity.raft_id),
+        types::envelope(ClusterId(1), SENDER, lone.node.identity.raft_id),
+        types::envelope(CLUSTER, SENDER, RaftId(102)),
+        types::envelope(CLUSTER, lone.node.identity.raft_id, lone.node.identity.raft_id),
     ];
     lone.node.on(async {
         for envelope in wrong {
@@ -118,7 +118,7 @@ fn a_vote_that_is_not_the_senders_is_refused() {
 }
 
 #[test]
-fn numbers_out_of_all_measure_are_refused() {
+fn implausible_terms_and_indexes_are_rejected() {
     let lone = lone();
     lone.node.on(async {
         let last = wire::LogId { term: 1, index: u64::MAX };
@@ -156,7 +156,7 @@ fn leadership_is_not_handed_to_a_stranger() {
         assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     });
     lone.assert_untouched();
-    // The same without the claim is an ordinary request.
+    // Without the transfer flag, the request is valid.
     lone.node.on(async {
         let vote = wire::Vote { term: 5, node_id: SENDER.0, committed: false };
         lone.client().await.vote(lone.vote(vote, false)).await.expect("answered");
@@ -165,7 +165,7 @@ fn leadership_is_not_handed_to_a_stranger() {
 }
 
 #[test]
-fn no_flipped_bit_of_a_frame_is_taken() {
+fn any_flipped_bit_in_a_frame_is_rejected() {
     let lone = lone();
     lone.node.on(async {
         let right = lone.append(frames());
@@ -238,7 +238,7 @@ fn a_heartbeat_brings_the_first_entry_of_its_leader() {
 }
 
 #[test]
-fn what_is_right_is_taken_and_a_differing_history_is_not() {
+fn valid_frames_are_accepted_and_a_diverging_history_is_not() {
     let lone = lone();
     lone.node.on(async {
         let taken = lone.send(lone.append(frames())).await.expect("right");

@@ -1,11 +1,11 @@
-//! What a cluster keeps through restarts, lost leaders, nodes that are far behind and nodes that come back empty.
+//! Replication across restarts, lost leaders, lagging nodes and wiped nodes.
 
 use calamus_engine::ids::Term;
 use calamus_proto::v1::Consistency;
 
-use super::cluster::{PATIENCE, TestCluster, TestNode, retry};
+use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use crate::consensus::{Consensus, Leadership, Proposed, ReadIndexError};
-use crate::node_error::NodeError;
+use crate::error::NodeError;
 use crate::options::NodeConfig;
 
 fn value(number: u32) -> Vec<u8> {
@@ -39,7 +39,7 @@ fn followers_apply_the_same_and_catch_up_after_a_restart() {
     for node in &cluster.nodes {
         assert_holds(node, 0..70);
     }
-    // The first leader may have lost its office meanwhile; a node that has just been started has not led.
+    // Leadership may have moved, so check a node that has just restarted and has not led before.
     let leads = cluster.nodes[follower].leading().is_some();
     let mutations = cluster.nodes[follower].engine().status().tree_mutations;
     assert!(mutations == 0 || leads, "a follower executes nothing");
@@ -101,18 +101,18 @@ fn a_restarted_leader_never_leads_the_same_term_again() {
 
 #[cfg(feature = "mutants")]
 #[test]
-fn leading_on_after_a_restart_is_found() {
-    let mutants = crate::options::Mutants { enable_leader_restore: true, ..Default::default() };
-    let config = NodeConfig { mutants, ..NodeConfig::default() };
+fn resuming_a_term_after_a_restart_is_detected() {
+    let fail_points = calamus_engine::replica::FailPoints::new("enable_leader_restore");
+    let config = NodeConfig { fail_points, ..NodeConfig::default() };
     let (before, after) = terms_around_a_restart(&config);
-    assert_eq!(after, before, "the planted fault has no effect, so the test beside this proves nothing");
+    assert_eq!(after, before, "the injected fault has no effect, so the test above proves nothing");
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_leader_whose_merger_panics_is_replaced() {
-    let mutants = crate::leader::merger::Mutants { panics: true, ..Default::default() };
-    let merger = crate::leader::merger::MergerOptions { mutants, ..Default::default() };
+    let fail_points = calamus_engine::replica::FailPoints::new("merger_panics");
+    let merger = crate::leader::merger::MergerOptions { fail_points, ..Default::default() };
     let first = NodeConfig { merger, ..NodeConfig::default() };
     let cluster = TestCluster::start_each(3, &first, &NodeConfig::default());
     let lost = retry("the first node leads", || cluster.nodes[0].leading().map(|_| &cluster.nodes[0]));
@@ -131,10 +131,10 @@ fn leadership_moves_to_the_voter_that_is_named() {
     write_range(&cluster, 0..5);
     let to = (cluster.leader_index() + 1) % 3;
     let name = cluster.nodes[to].identity.name.clone();
-    // Asked again where leadership moves by itself meanwhile: to another, or at once on from the one that is named.
+    // Retry if an election interferes before or after the transfer.
     retry("the named voter leads", || {
         let leader = cluster.leader();
-        let moved = leader.on(leader.replica().transfer(&name)).ok()?;
+        let moved = leader.on(crate::cluster::leadership::transfer(leader.node().core(), &name)).ok()?;
         assert_eq!(moved, name);
         (cluster.leader_index() == to).then_some(())
     });
@@ -157,12 +157,12 @@ fn every_node_takes_writes_and_serves_linearizable_reads() {
             assert_eq!(entry.value.to_vec().expect("readable"), text.as_bytes());
         }
     }
-    // All of it while one node leads: an election in between begins it again.
+    // These checks need a stable leader, so an election restarts them.
     let (refused, status) = retry("one node leads for a while", || {
         let leader = cluster.leader_index();
         let term = cluster.nodes[leader].leading()?;
         let follower = &cluster.nodes[(leader + 1) % 3];
-        let refused = follower.on(follower.replica().read_index(Some(term)));
+        let refused = follower.on(follower.node().core().read_index(Some(term)));
         let (_, local) = follower.on(follower.node().read(Consistency::Local)).expect("a local read");
         let status = follower.node().status();
         let same =
@@ -207,7 +207,7 @@ fn a_leader_without_a_quorum_neither_commits_nor_shows_itself_as_leading() {
     cluster.nodes[(leader + 2) % 3].kill();
     let node = &cluster.nodes[leader];
     let before = node.engine().applied().txn_id;
-    // Taken while the lease lasts, refused after it: the first kind never gets an answer here, so only ask for refusals.
+    // Proposals are accepted until the lease expires, but never get an outcome. Wait only for a refusal.
     retry("a proposal is refused", || {
         let mut batch = node.engine().begin_batch().expect("a batch");
         batch.begin_txn();
@@ -215,7 +215,7 @@ fn a_leader_without_a_quorum_neither_commits_nor_shows_itself_as_leading() {
         batch.commit_txn();
         let staged = batch.seal(1).expect("sealed").expect("changed");
         let outcome = node.on(async {
-            let answer = node.replica().propose(term, staged.payload);
+            let answer = node.node().core().propose(term, staged.payload);
             tokio::time::timeout(std::time::Duration::from_millis(50), answer).await
         });
         node.engine().drop_staged();
@@ -244,29 +244,29 @@ pub(super) fn purge_past(cluster: &TestCluster, index: u64) -> u32 {
 }
 
 #[test]
-fn a_node_too_far_behind_is_seeded_while_writes_go_on() {
+fn a_lagging_node_is_seeded_while_writes_continue() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..10);
     cluster.assert_equal();
-    let behind = (cluster.leader_index() + 1) % 3;
-    let last = cluster.nodes[behind].engine().log_state().last.expect("a log").index.0;
-    let generation = cluster.nodes[behind].engine().status().generation;
-    cluster.nodes[behind].kill();
+    let lagging = (cluster.leader_index() + 1) % 3;
+    let last = cluster.nodes[lagging].engine().log_state().last.expect("a log").index.0;
+    let generation = cluster.nodes[lagging].engine().status().generation;
+    cluster.nodes[lagging].kill();
     purge_past(&cluster, last);
-    cluster.nodes[behind].restart();
+    cluster.nodes[lagging].restart();
     let mut number = 2000;
     retry("the node is seeded", || {
         write_range(&cluster, number..number + 1);
         number += 1;
-        (cluster.nodes[behind].engine().status().generation > generation).then_some(())
+        (cluster.nodes[lagging].engine().status().generation > generation).then_some(())
     });
     write_range(&cluster, number..number + 10);
     cluster.assert_equal();
-    assert_holds(&cluster.nodes[behind], 0..10);
-    assert_holds(&cluster.nodes[behind], 2000..number + 10);
-    // It stands on the new generation after a restart too.
-    cluster.nodes[behind].kill();
-    cluster.nodes[behind].restart();
+    assert_holds(&cluster.nodes[lagging], 0..10);
+    assert_holds(&cluster.nodes[lagging], 2000..number + 10);
+    // The node still uses the new generation after a restart.
+    cluster.nodes[lagging].kill();
+    cluster.nodes[lagging].restart();
     write_range(&cluster, 3000..3005);
     cluster.close();
 }
@@ -277,13 +277,13 @@ fn a_node_that_is_busy_being_seeded_is_asked_again_until_it_is_not() {
     write_range(&cluster, 0..10);
     purge_past(&cluster, 5);
     let node = TestNode::create(cluster.root.path(), "n2", 102, &NodeConfig::default());
-    // As if an earlier seeding, given up by its leader, were still being finished.
+    // Simulate an abandoned seeding that still holds the receiver.
     let held = node.engine().seed_receiver().expect("a new node is not being seeded");
     cluster.nodes.push(node);
     let joining = &cluster.nodes[1];
     retry("the node is a learner", || {
         let leader = cluster.leader();
-        leader.on(leader.replica().add(&joining.add_request(false))).ok()
+        leader.on(leader.node().add(joining.add_request(false))).ok()
     });
     let generation = joining.engine().status().generation;
     write_range(&cluster, 10..100);
@@ -309,17 +309,17 @@ fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
     purge_past(&cluster, 5);
     let node = TestNode::create(cluster.root.path(), &name, 900, &NodeConfig::default());
     let leader = cluster.leader();
-    let refused = leader.on(leader.replica().add(&node.add_request(false))).expect_err("the name is taken");
+    let refused = leader.on(leader.node().add(node.add_request(false))).expect_err("the name is taken");
     assert!(refused.to_string().contains("say that this node replaces it"), "{refused}");
     cluster.nodes[wiped] = node;
     cluster.join(wiped, true);
     write_range(&cluster, 10..20);
     cluster.assert_equal();
     assert_holds(&cluster.nodes[wiped], 0..20);
-    let members = cluster.leader().replica().members();
+    let members = cluster.leader().node().members();
     assert_eq!(members.len(), 3, "{members:?}");
     assert!(members.iter().all(|member| member.raft_id != old && member.voter), "{members:?}");
-    // The new one counts: with the third node down, it and the leader are the quorum.
+    // The new node counts: with the third node down, it forms the quorum with the leader.
     let third = (0..3).find(|index| *index != wiped && *index != cluster.leader_index()).expect("three nodes");
     cluster.nodes[third].kill();
     write_range(&cluster, 20..25);
@@ -327,7 +327,7 @@ fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
 }
 
 #[test]
-fn removing_a_node_leaves_a_cluster_that_works_and_never_one_that_does_not() {
+fn a_removal_never_leaves_the_cluster_without_a_quorum() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..5);
     let leader = cluster.leader_index();
@@ -337,37 +337,37 @@ fn removing_a_node_leaves_a_cluster_that_works_and_never_one_that_does_not() {
         name: cluster.nodes[index].identity.name.clone(),
         force_cluster_id: String::new(),
     };
-    // Without the third, only the leader of two voters would answer.
+    // Removing the third node would leave two voters, with only the leader alive.
     let (third_request, second_request) = (request(third), request(second));
     let dead = cluster.nodes[second].identity.raft_id.0;
     let refused = retry("the dead node's last answer is old", || {
         let leader = cluster.leader();
-        let age = leader.replica().core().progress(dead).last_answer;
+        let age = leader.node().core().progress(dead).last_answer;
         if age.is_some_and(|age| age <= NodeConfig::default().election_timeout.end * 2) {
             return None;
         }
-        match leader.on(leader.replica().remove(&third_request)) {
+        match leader.on(leader.node().remove(third_request.clone())) {
             Ok(members) => panic!("it has lost the quorum: {members:?}"),
             Err(NodeError::Refused(why)) => Some(why),
             Err(_) => None,
         }
     });
     assert!(refused.contains("no quorum"), "{refused}");
-    // On a machine that is busy the third may not have answered lately either, or may lead by now.
+    // On a busy machine, the third node may also lack a recent response, or may lead by now.
     retry("the dead one can go", || {
         let leader = cluster.leader();
-        leader.on(leader.replica().remove(&second_request)).ok()
+        leader.on(leader.node().remove(second_request.clone())).ok()
     });
     write_range(&cluster, 5..10);
-    let members = cluster.leader().replica().members();
+    let members = cluster.leader().node().members();
     assert_eq!(members.len(), 2, "{members:?}");
     cluster.close();
 }
 
 #[test]
 fn a_leader_whose_process_is_gone_is_replaced_without_waiting_for_its_lease() {
-    // By the timers alone nobody would stand for election before the test has failed.
-    let election_timeout = PATIENCE * 2..PATIENCE * 4;
+    // The election timers alone would not fire before the test times out.
+    let election_timeout = TIMEOUT * 2..TIMEOUT * 4;
     let config = NodeConfig { election_timeout, ..NodeConfig::default() };
     let mut cluster = TestCluster::start_with(3, &config);
     for round in 0..3 {

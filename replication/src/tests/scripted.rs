@@ -1,5 +1,5 @@
-//! A peer at the level of messages: it grants every vote and answers as a test lets it. It keeps no log, only a number of
-//! entries that it says it has.
+//! A scripted peer. It grants every vote and responds when the test allows it. Instead of a log, it keeps an entry
+//! count.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::types::convert;
+use crate::types;
 
 const PLENTY: usize = 1 << 40;
 
-/// An append as it arrived.
+/// A received append request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Arrived {
-    /// Where it ends.
+    /// The request's last position.
     pub(super) last: Option<LogId>,
     pub(super) frames: usize,
 }
@@ -31,18 +31,18 @@ pub(super) struct Arrived {
 pub(super) struct ScriptedPeer {
     pub(super) address: String,
     arrived: Arc<Mutex<Vec<Arrived>>>,
-    /// How many of the appends that arrived may be answered, from the first on.
+    /// The number of appends that may be answered, counted from the first.
     answered: watch::Sender<usize>,
-    /// Where its log ends, as it says with its vote.
+    /// The log end that it reports with its vote.
     voted_end: Arc<Mutex<Option<LogId>>>,
-    /// How many entries it has; what follows them becomes more.
+    /// The number of entries. Contiguous appends increase it.
     entries: Arc<Mutex<u64>>,
-    /// Answers to heartbeats that may be given; one is taken by each.
+    /// Each heartbeat response consumes one permit.
     heartbeats: Arc<Semaphore>,
 }
 
 impl ScriptedPeer {
-    /// Answers everything until it is told otherwise. Lives as long as the runtime that calls.
+    /// Starts a peer that responds to everything. It lives as long as the calling runtime.
     pub(super) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let peer = Self {
@@ -58,14 +58,14 @@ impl ScriptedPeer {
         peer
     }
 
-    /// Nothing that arrives from here on is answered but votes.
+    /// Holds back all further responses except votes.
     pub(super) fn hold(&self) {
         let arrived = self.arrived.lock();
         self.answered.send_replace(arrived.len());
         self.heartbeats.forget_permits(PLENTY);
     }
 
-    /// Lets the answers go to all appends up to and with this one, which has arrived.
+    /// Releases the responses up to and including this append, which must have arrived.
     pub(super) fn let_appends_to(&self, append: Arrived) {
         let place = self.arrived.lock().iter().position(|arrived| *arrived == append);
         self.answered.send_replace(place.expect("it has arrived") + 1);
@@ -76,7 +76,7 @@ impl ScriptedPeer {
         self.heartbeats.add_permits(PLENTY);
     }
 
-    /// From here on it says with its votes that its log ends there, and has so many entries. At first it has all there are.
+    /// Sets the log end reported with votes, and the real entry count. Initially the peer has every entry.
     pub(super) fn set_log(&self, voted_end: Option<LogId>, entries: u64) {
         *self.voted_end.lock() = voted_end;
         *self.entries.lock() = entries;
@@ -96,33 +96,33 @@ impl ScriptedPeer {
     }
 }
 
-/// What a peer that has so many entries answers.
+/// The response for the current entry count.
 fn answer(request: &wire::AppendRequest, entries: &Mutex<u64>) -> wire::AppendResponse {
     let (mut entries, count) = (entries.lock(), |log_id: LogId| log_id.index.0 + 1);
     let last = last_of(request);
     let result = match request.previous {
-        Some(previous) if *entries < count(convert::plain_log_id_from_wire(previous)) => {
+        Some(previous) if *entries < count(types::plain_log_id_from_wire(previous)) => {
             append_response::Result::Conflict(previous)
         }
         _ => {
             *entries = (*entries).max(last.map_or(0, count));
-            append_response::Result::Matching(wire::Matching { log_id: last.map(convert::plain_log_id_to_wire) })
+            append_response::Result::Matching(wire::Matching { log_id: last.map(types::plain_log_id_to_wire) })
         }
     };
     wire::AppendResponse { result: Some(result), free_disk_bytes: 0, space_level: 0 }
 }
 
 fn last_of(request: &wire::AppendRequest) -> Option<LogId> {
-    let frame = request.frames.last().cloned().map(|raw| convert::frame_from_wire(raw).expect("a frame"));
-    frame.map(|frame| frame.log_id()).or_else(|| request.previous.map(convert::plain_log_id_from_wire))
+    let frame = request.frames.last().cloned().map(|raw| types::frame_from_wire(raw).expect("a frame"));
+    frame.map(|frame| frame.log_id()).or_else(|| request.previous.map(types::plain_log_id_from_wire))
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ScriptedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Raft for ScriptedPeer {
-    type AppendStream = Answers<wire::AppendResponse>;
-    type InstallSnapshotStream = Answers<wire::InstallSnapshotResponse>;
+    type AppendStream = ScriptedStream<wire::AppendResponse>;
+    type InstallSnapshotStream = ScriptedStream<wire::InstallSnapshotResponse>;
     type SeedStream = ReceiverStream<Result<wire::SeedChunk, Status>>;
 
     async fn append(
@@ -166,7 +166,7 @@ impl Raft for ScriptedPeer {
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
-        let last_log = self.voted_end.lock().map(convert::plain_log_id_to_wire);
+        let last_log = self.voted_end.lock().map(types::plain_log_id_to_wire);
         Ok(Response::new(wire::VoteResponse { vote: request.get_ref().vote, granted: true, last_log }))
     }
 

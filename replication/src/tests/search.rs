@@ -1,4 +1,4 @@
-//! How a new leader finds out what its followers have.
+//! How a new leader finds the end of each follower's log.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::options::NodeConfig;
 /// Enough that openraft's search takes several steps.
 const ENTRIES: u64 = 200;
 
-/// A leader of three with a long log starts again and is elected once more, by peers that say with their votes that they have
-/// `said` entries, and have `entries`; waits until it leads. Returns what was sent since to the peer that got less: one vote
-/// elects it, and the other peer's may come too late to be of use.
+/// Restarts and re-elects a leader with a long log. Its two peers report `said` entries but have `entries`. Returns the
+/// appends to the peer that received less, because one vote decides the election and the other may arrive too late to
+/// serve as a hint.
 fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     let root = tempfile::tempdir().expect("a temporary directory");
-    // What was answered stays good while this machine does something else.
+    // Keep the probe's result valid even on a busy machine.
     let config = NodeConfig { heartbeat_interval: Duration::from_secs(20), ..NodeConfig::default() };
     let runtime = Runtime::new().expect("threads");
     let (mut node, peers) = leader_of_scripted(root.path(), config, &runtime);
@@ -30,7 +30,7 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
         let has = |peer: &ScriptedPeer| peer.arrived(Arrived { last: Some(last(&node)), frames: 0 });
         peers.iter().all(has).then_some(())
     });
-    let (before, term) = ([arrived(&peers[0]), arrived(&peers[1])], node.leading().expect("nobody else is elected"));
+    let (before, term) = ([arrived(&peers[0]), arrived(&peers[1])], node.leading().expect("no other node is elected"));
     for peer in &peers {
         peer.set_log(
             said.checked_sub(1).map(|index| node.engine().log_id(LogIndex(index)).expect("it is there")),
@@ -39,7 +39,7 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     }
     node.kill();
     node.restart();
-    node.on(node.replica().core().raft.trigger().elect(false)).expect("it runs");
+    node.on(node.node().core().raft.trigger().elect(false)).expect("the node is running");
     let now = retry("it leads again", || node.leading());
     let end = last(&node);
     assert!(now > term && end.term == now);
@@ -53,12 +53,12 @@ fn last(node: &TestNode) -> LogId {
 }
 
 #[test]
-fn a_peer_that_has_all_is_sent_the_first_entry_of_its_new_leader_at_once() {
+fn an_up_to_date_peer_receives_the_first_entry_at_once() {
     let (appends, end) = elected_again(ENTRIES, ENTRIES);
-    // An append without frames may be a late one of its earlier life.
+    // An empty append may be a late one from before the restart.
     let sent: Vec<_> = appends.into_iter().filter(|append| append.frames > 0).collect();
     assert_eq!(sent.first(), Some(&Arrived { last: Some(end), frames: 1 }), "{sent:?}");
-    // Where the other peer was quicker, openraft's last step is sent, as it tells of the commit.
+    // If the other peer was faster, openraft's last step is sent, because it announces the commit.
     let frames: usize = sent.iter().map(|append| append.frames).sum();
     assert!(frames <= 10, "{sent:?}");
 }
@@ -70,16 +70,16 @@ fn a_peer_is_sent_what_it_lacks_and_little_of_what_it_has() {
     assert!((4..=16).contains(&frames), "{appends:?}");
 }
 
-/// What is said with a vote is a hint: the peer is asked, and what it lacks then is sent.
+/// The log end in a vote is only a hint, which the probe verifies.
 #[test]
-fn a_peer_that_has_less_than_it_said_is_not_believed() {
+fn an_overstated_log_end_is_not_trusted() {
     for entries in [0, 10, ENTRIES - 1] {
         elected_again(ENTRIES, entries);
     }
 }
 
 #[test]
-fn a_peer_that_has_nothing_is_sent_all() {
+fn an_empty_peer_receives_the_whole_log() {
     let (appends, end) = elected_again(0, 0);
     let frames: usize = appends.iter().map(|append| append.frames).sum();
     assert!(frames as u64 > end.index.0, "{appends:?}");

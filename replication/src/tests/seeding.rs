@@ -1,4 +1,4 @@
-//! What a node is, and does, while and after it is seeded.
+//! The behaviour of a node during and after seeding.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,12 +15,11 @@ use tokio::sync::watch;
 use super::cluster::{TREE, TestCluster, retry};
 use super::replication::{purge_past, write_range};
 use super::support;
-use crate::cluster::seeding::Seeded;
 use crate::options::NodeConfig;
-use crate::raft::core::Standing;
+use crate::raft::core::RaftRole;
 use crate::raft::log_store::SwitchGate;
-use crate::raft::state_machine::{StateMachine, StopReason, Ticket, meta_of};
-use crate::types::convert::to_log_id;
+use crate::raft::state_machine::{Seeded, StateMachine, StopReason, Ticket, meta_of};
+use crate::types::to_log_id;
 
 fn engine(root: &Path, name: &str) -> Engine {
     support::create(Arc::new(RealDisk::new()), &root.join(name), &support::identity(1, name, "nowhere:1"))
@@ -71,8 +70,8 @@ fn end_of_stream(engine: &Engine) -> Option<LogId> {
     })
 }
 
-/// Installs a seeding that ends above its checkpoint, on a node whose journal holds its end or not, and looks what the
-/// node offers then.
+/// Installs a seed that ends after its checkpoint, and checks the snapshot that the node then offers. `held` is whether
+/// the journal already holds the seed's last entry.
 async fn offers_what_it_installed(held: bool) {
     let root = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = (engine(root.path(), "source"), engine(root.path(), "target"));
@@ -94,7 +93,7 @@ async fn offers_what_it_installed(held: bool) {
     let current = machine.get_current_snapshot().await.expect("readable").expect("there");
     assert_eq!(current.meta, meta, "less is offered than was purged");
     assert!(end_of_stream(&target) >= Some(end), "a seeding would end too early");
-    // A later checkpoint is the newer one.
+    // A later checkpoint supersedes the installed snapshot.
     commit(&target, 2000);
     target.checkpoint().expect("works");
     let current = machine.get_current_snapshot().await.expect("readable").expect("there");
@@ -107,12 +106,12 @@ async fn a_seeded_node_offers_at_least_what_it_has_purged() {
 }
 
 #[tokio::test]
-async fn so_does_one_that_held_the_end_of_its_seeding() {
+async fn a_node_that_held_the_end_of_its_seed_offers_it_too() {
     offers_what_it_installed(true).await;
 }
 
-/// Kills `node`, purges the log past its end, and seeds it while writes and checkpoints go on. Returns whether the
-/// seeding ended above the checkpoint that it stands on.
+/// Kills `node`, purges the log past its end, and seeds it during writes and checkpoints. Returns whether the seed
+/// ended after its checkpoint.
 fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
     let engine = cluster.nodes[node].engine();
     let (last, generation) = (engine.log_state().last.expect("a log").index.0, engine.status().generation);
@@ -127,14 +126,14 @@ fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
         (cluster.nodes[node].engine().status().generation > generation).then_some(())
     });
     let checkpointed = cluster.nodes[node].engine().checkpointed().log_id;
-    let declared = retry("it is installed", || cluster.nodes[node].replica().core().declared_snapshot());
+    let declared = retry("it is installed", || cluster.nodes[node].node().core().declared_snapshot());
     checkpointed.is_none_or(|checkpointed| checkpointed.index < declared.index)
 }
 
 #[test]
 fn a_seeded_node_that_leads_seeds_the_next() {
     let mut cluster = TestCluster::start(5);
-    // More than fits between the two ends of a seeding, so that its pages are copied for a while.
+    // Write more than the stream can buffer, so that copying the pages takes a while.
     for number in 0..320 {
         cluster.write(&format!("large{number}"), &[b'x'; 64 << 10]);
     }
@@ -146,7 +145,7 @@ fn a_seeded_node_that_leads_seeds_the_next() {
     let name = cluster.nodes[seeded].identity.name.clone();
     retry("the seeded node leads", || {
         let leader = cluster.leader();
-        drop(leader.on(leader.replica().transfer(&name)));
+        drop(leader.on(crate::cluster::leadership::transfer(leader.node().core(), &name)));
         cluster.nodes[seeded].leading()
     });
     cluster.nodes[lagging].restart();
@@ -157,49 +156,49 @@ fn a_seeded_node_that_leads_seeds_the_next() {
 
 const STALL: Duration = Duration::from_millis(500);
 
-/// A cluster of three with a node that is to be seeded, behind a disk that has `trouble` where the new generation will
-/// be. Returns that node.
-fn seeded_behind(trouble: impl FnOnce(&LosingDisk, &Path)) -> (TestCluster, usize) {
+/// A cluster of three in which one node needs seeding, with `trouble` injected into its new generation. Returns that
+/// node too.
+fn seeded_with(trouble: impl FnOnce(&LosingDisk, &Path)) -> (TestCluster, usize) {
     let mut cluster = TestCluster::start_with(3, &NodeConfig { seed_stall_limit: STALL, ..NodeConfig::default() });
     write_range(&cluster, 0..10);
     cluster.assert_equal();
-    let behind = (cluster.leader_index() + 1) % 3;
-    let last = cluster.nodes[behind].engine().log_state().last.expect("a log").index.0;
-    cluster.nodes[behind].kill();
+    let lagging = (cluster.leader_index() + 1) % 3;
+    let last = cluster.nodes[lagging].engine().log_state().last.expect("a log").index.0;
+    cluster.nodes[lagging].kill();
     purge_past(&cluster, last);
     let disk = LosingDisk::new();
-    trouble(&disk, &cluster.nodes[behind].directory.join("g2"));
-    cluster.nodes[behind].restart_behind(disk);
-    (cluster, behind)
+    trouble(&disk, &cluster.nodes[lagging].directory.join("g2"));
+    cluster.nodes[lagging].restart_on(disk);
+    (cluster, lagging)
 }
 
 #[test]
 fn a_leader_waits_for_a_verification_that_takes_long() {
-    let (cluster, behind) = seeded_behind(|disk, home| disk.delay_reads(home, STALL / 20));
+    let (cluster, lagging) = seeded_with(|disk, home| disk.delay_reads(home, STALL / 20));
     let started = Instant::now();
-    let node = &cluster.nodes[behind];
+    let node = &cluster.nodes[lagging];
     retry("the node is seeded", || (node.engine().status().generation.0 == 2).then_some(()));
     assert!(started.elapsed() > STALL * 3, "it took {:?}, so this proves nothing", started.elapsed());
-    assert_eq!(node.replica().seedings_begun(), 1, "it was given up and begun again");
+    assert_eq!(node.node().seeding().begun(), 1, "the seeding was restarted");
     cluster.write("after", b"x");
     cluster.close();
 }
 
 #[test]
 fn a_voter_that_verifies_its_seeding_votes() {
-    let (mut cluster, behind) = seeded_behind(|disk, home| disk.hang_reads(Some(home)));
-    retry("it verifies", || (cluster.nodes[behind].disk.reads_hanging() > 0).then_some(()));
+    let (mut cluster, lagging) = seeded_with(|disk, home| disk.hang_reads(Some(home)));
+    retry("it verifies", || (cluster.nodes[lagging].disk.reads_hanging() > 0).then_some(()));
     let lost = cluster.leader_index();
     cluster.nodes[lost].kill();
-    let third = 3 - lost - behind;
+    let third = 3 - lost - lagging;
     retry("the third node is elected, with the vote of the one that verifies", || {
-        matches!(cluster.nodes[third].replica().core().standing(), Standing::Elected { .. }).then_some(())
+        matches!(cluster.nodes[third].node().core().role(), RaftRole::Elected { .. }).then_some(())
     });
-    assert!(cluster.nodes[behind].disk.reads_hanging() > 0, "it did not verify any more");
-    // Whose instruction it was is gone; the engine's one receiver is not free before it has ended.
-    let another = cluster.nodes[behind].engine().seed_receiver();
-    assert!(matches!(another, Err(SeedError::Busy)), "another seeding might begin beside it");
-    cluster.nodes[behind].disk.hang_reads(None);
+    assert!(cluster.nodes[lagging].disk.reads_hanging() > 0, "the verification has already ended");
+    // The instructing leader is gone, but the receiver stays busy until the verification ends.
+    let another = cluster.nodes[lagging].engine().seed_receiver();
+    assert!(matches!(another, Err(SeedError::Busy)), "a second seeding could begin concurrently");
+    cluster.nodes[lagging].disk.hang_reads(None);
     cluster.nodes[lost].restart();
     write_range(&cluster, 3000..3005);
     cluster.close();

@@ -1,4 +1,4 @@
-//! Exactly once on real engines: between a lost answer and its retry every node ends, without what it had not synced.
+//! Exactly-once on real engines. Between a lost answer and its retry, every node crashes and loses its unsynced writes.
 
 use calamus_proto::v1::{
     CloseSessionRequest, Consistency, OpenSessionRequest, ResolveRequest, TxnRequest, TxnResponse, TxnSession,
@@ -9,7 +9,7 @@ use crate::error::{Outcome, TxnError, reason};
 use crate::leader::sessions::layout::TREE as SESSIONS;
 use crate::test_requests::{add, get, txn};
 
-/// As this sequence: adds 1, and reads what it came to.
+/// A transaction with this sequence that increments a counter and returns its value.
 fn count(session: u64, sequence: u64) -> TxnRequest {
     let session = Some(TxnSession { id: session, sequence, lowest_unanswered: 1 });
     TxnRequest { session, ..txn(vec![add("t", "n", 1)]) }
@@ -20,12 +20,12 @@ fn open(node: &TestNode) -> u64 {
     retry("a session is opened", open).session_id
 }
 
-/// Until there is an answer: an election may be running.
+/// Retries until there is an answer, because an election may be running.
 fn ask(node: &TestNode, request: &TxnRequest) -> TxnResponse {
     retry("an answer", || node.on(node.node().txn(request.clone())).ok())
 }
 
-/// How often it was counted.
+/// The value of the counter.
 fn counted(node: &TestNode) -> i64 {
     let answer = ask(node, &txn(vec![get("t", "n")]));
     match answer.results[0].kind.as_ref().expect("a kind") {
@@ -46,7 +46,7 @@ fn restart_all(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn all_nodes_end_between_an_answer_and_its_retry_at_any_node() {
+fn any_node_answers_a_retry_after_all_nodes_crash() {
     let mut cluster = TestCluster::start(3);
     let session = open(cluster.leader());
     let mut first = Vec::new();
@@ -66,7 +66,7 @@ fn all_nodes_end_between_an_answer_and_its_retry_at_any_node() {
 }
 
 #[test]
-fn what_was_resolved_stays_so_when_all_nodes_have_ended() {
+fn a_resolved_outcome_survives_a_crash_of_all_nodes() {
     let mut cluster = TestCluster::start(3);
     let session = open(cluster.leader());
     let resolve = |node: &TestNode, sequence| {
@@ -78,13 +78,13 @@ fn what_was_resolved_stays_so_when_all_nodes_have_ended() {
     assert_eq!(resolve(&cluster.nodes[1], 1), Some(ran.clone()));
     assert_eq!(resolve(&cluster.nodes[2], 2), None);
     restart_all(&mut cluster);
-    // The copy that a node had held arrives.
+    // A delayed copy arrives.
     let late = |node: &TestNode| -> Option<TxnError> {
         let error = node.on(node.node().txn(count(session, 2))).expect_err("it never runs");
         (!error.retryable).then_some(error)
     };
     for node in &cluster.nodes {
-        let error = retry("a refusal for good", || late(node));
+        let error = retry("a final rejection", || late(node));
         assert_eq!((error.outcome, error.reason), (Outcome::NotCommitted, reason::RESOLVED));
         assert_eq!((resolve(node, 1), resolve(node, 2)), (Some(ran.clone()), None));
     }
@@ -93,7 +93,7 @@ fn what_was_resolved_stays_so_when_all_nodes_have_ended() {
 }
 
 #[test]
-fn a_closed_session_is_gone_on_every_node_with_all_it_had_stored() {
+fn a_closed_session_and_its_outcomes_are_removed_on_every_node() {
     let cluster = TestCluster::start(3);
     let (kept, closed) = (open(cluster.leader()), open(cluster.leader()));
     for session in [kept, closed] {

@@ -1,10 +1,10 @@
 //! openraft's own test suite for a log store and a state machine, against the real journal on real files.
 //!
-//! The suite skips steps that a cluster never skips: it begins a log at index 1 or 2, applies entries that were never
-//! appended, leaves out indexes, and lets the log and the state machine tell different histories. The engine asserts
-//! against each of these, rightly. So log and machine stand on an engine each, and the wrappers here put in what the
-//! suite left out (blank entries in the gaps; appending before applying; a checkpoint before one is declared) and
-//! nothing else: whatever the suite looks at is answered by the real adapter.
+//! The suite skips steps that a cluster never skips. It starts logs at index 1 or 2, applies entries that were never
+//! appended, leaves gaps, and gives the log and the state machine different histories. The engine asserts against all
+//! of these. The log and the state machine therefore get separate engines, and wrappers add the missing steps: blank
+//! entries in gaps, an append before each apply, and a checkpoint before each snapshot. Every result that the suite
+//! checks comes from the real adapter.
 
 use std::io;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use calamus_engine::Engine;
 use calamus_engine::env::RealDisk;
 use calamus_engine::ids::{LogId, LogIndex, Term};
 use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
+use calamus_engine::replica::FailPoints;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -22,11 +23,9 @@ use tempfile::TempDir;
 use tokio::sync::{oneshot, watch};
 
 use super::support;
-use crate::raft::log_reader::LogReader;
-use crate::raft::log_store::{Early, LogStore, SwitchGate};
+use crate::raft::log_store::{LogReader, LogStore, SwitchGate};
 use crate::raft::state_machine::{Declaration, StateMachine, StopReason, Ticket, meta_of};
-use crate::types::convert::to_log_id;
-use crate::types::{Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig, to_log_id};
 
 /// Appends blanks at [from, to) and waits until they are durable.
 async fn fill(engine: &Engine, from: u64, to: u64, term: Term) {
@@ -53,7 +52,7 @@ async fn append(engine: &Engine, frames: Vec<Frame>) {
 struct SuiteLog {
     inner: LogStore,
     engine: Engine,
-    /// What the journal holds, whatever is purged.
+    /// The journal's last entry, regardless of purges.
     last: Option<LogId>,
 }
 
@@ -162,7 +161,7 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
             receiver.feed(chunk).map_err(io::Error::other)?;
         }
         let verified = receiver.verify().map_err(io::Error::other)?;
-        let seeded = crate::cluster::seeding::Seeded { verified, meta: meta.clone(), bytes: 0 };
+        let seeded = crate::raft::state_machine::Seeded { verified, meta: meta.clone(), bytes: 0 };
         self.inner.install_snapshot(meta, Ticket::Seeded(Box::new(seeded))).await
     }
 
@@ -201,8 +200,11 @@ impl StoreBuilder<TypeConfig, SuiteLog, SuiteMachine, TempDir> for Builder {
         };
         let (log, machine) = (open("log"), open("machine"));
         let gate = SwitchGate::default();
-        let store =
-            SuiteLog { inner: LogStore::new(log.clone(), gate.clone(), Early::default()), engine: log, last: None };
+        let store = SuiteLog {
+            inner: LogStore::new(log.clone(), gate.clone(), FailPoints::default()),
+            engine: log,
+            last: None,
+        };
         let inner = StateMachine::new(machine.clone(), watch::Sender::new(None), gate, StopReason::default());
         Ok((directory, store, SuiteMachine { inner, engine: machine }))
     }

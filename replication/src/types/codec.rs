@@ -1,5 +1,4 @@
-//! A membership as bytes: the payload of a membership frame. Every replica holds these bytes, so they are ours and
-//! fixed, whatever openraft's own types become.
+//! The payload format of a membership frame. It is stored on disk, so it does not depend on openraft's types.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -14,7 +13,7 @@
 //!                                    u16 bytes of the address, the address (UTF-8)
 //!                                    with bit 2: u64 raft id of the node that it replaces
 //! ```
-//! Nothing follows. The frame around it carries the checksums.
+//! No bytes may follow. The enclosing frame carries the checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,25 +28,25 @@ const REPLACES: u8 = 1 << 2;
 /// The longest name or address, in bytes.
 pub const MAX_TEXT_BYTES: usize = 255;
 
-/// Why bytes are not a membership.
+/// A malformed membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("bad membership at byte {offset}: {what}")]
 pub struct MembershipError {
-    /// Where in the payload, in bytes.
+    /// The byte offset in the payload.
     pub offset: usize,
     /// What is wrong.
     pub what: String,
 }
 
-/// The bytes of a membership.
+/// Encodes a membership.
 ///
 /// # Panics
-/// When a name or address is longer than [`MAX_TEXT_BYTES`], or there are more than 65,535 nodes: [`super`] refuses
-/// such requests.
+/// If a name or address is longer than [`MAX_TEXT_BYTES`], or there are more than 65,535 nodes. Membership changes
+/// reject such requests.
 #[must_use]
 pub fn encode(membership: &Membership) -> Bytes {
     let mut out = BytesMut::with_capacity(256);
-    let count = |n: usize| u16::try_from(n).expect("bounded by whoever changes a membership");
+    let count = |n: usize| u16::try_from(n).expect("membership changes bound the count");
     out.put_slice(&MAGIC);
     let sets = membership.get_joint_config();
     out.put_u16_le(count(sets.len()));
@@ -125,10 +124,10 @@ impl Reader<'_> {
     }
 }
 
-/// Reads a membership.
+/// Decodes a membership.
 ///
 /// # Errors
-/// When the bytes are not one, exactly and to the end.
+/// If the bytes are malformed, truncated or followed by extra bytes.
 pub fn decode(bytes: &[u8]) -> Result<Membership, MembershipError> {
     let mut reader = Reader { bytes, offset: 0 };
     if reader.take(4)? != MAGIC {

@@ -1,24 +1,24 @@
-//! Nodes that come, and what is known of members.
+//! Adds nodes, and updates the address or aim of existing members.
 
 use std::collections::BTreeMap;
 
-use calamus_engine::ids::{ClusterId, RaftId};
+use calamus_engine::ids::RaftId;
 use calamus_proto::v1::AddRequest;
 
-use super::change::{Change, Former, change_alone, ensure_leader};
-use super::{aim_from_wire, check_cluster, removal, request};
-use crate::node_error::NodeError;
+use super::{Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal};
+use crate::error::NodeError;
+use crate::raft::addresses::check_address;
 use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
 
-/// Makes a node known: as a learner, to be promoted if that is its aim. The same request again changes nothing.
-pub(crate) async fn add(core: &Core, cluster: ClusterId, request: &AddRequest) -> Result<(), NodeError> {
+/// Adds a node as a learner. It is promoted later if its aim is to vote. The call is idempotent.
+pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeError> {
     ensure_leader(core)?;
-    request::check(request)?;
-    check_cluster(cluster, request)?;
+    check_request(request)?;
+    check_cluster(core.peers.cluster(), request)?;
     let aim = aim_from_wire(request.aim)?;
-    // Two that come at one moment under one name must not both find it free.
-    let _one = core.changing.lock().await;
+    // Lock before the check, so that two nodes cannot join concurrently under one name.
+    let _lock = core.membership_lock.lock().await;
     let membership = core.membership();
     let membership = membership.membership();
     if let Some(known) = membership.get_node(&request.raft_id) {
@@ -32,7 +32,7 @@ pub(crate) async fn add(core: &Core, cluster: ClusterId, request: &AddRequest) -
                 request.name
             )));
         }
-        if removal::answers_at(&core.peers, RaftId(*id), node).await {
+        if removal::is_alive(&core.peers, RaftId(*id), node).await {
             return Err(NodeError::Refused(format!(
                 "{} still answers at {}, as raft id {id:016x}: stop it before another node replaces it",
                 request.name, node.address
@@ -47,11 +47,13 @@ pub(crate) async fn add(core: &Core, cluster: ClusterId, request: &AddRequest) -
         replaces: None,
     };
     tracing::info!(name = %info.name, raft_id = request.raft_id, address = %info.address, aim = ?info.aim, "a node joins");
-    change_alone(core, Change::AddNodes(BTreeMap::from([(request.raft_id, info)])), Former::Leave).await
+    change_locked(core, Change::AddNodes(BTreeMap::from([(request.raft_id, info)])), FormerVoters::Leave).await
 }
 
-/// For who holds the lock: changes what is known of a member, its address, or what it is to be. A node that tells its new address does not know
-/// what it is to be; one that joins and asks once more may have been told otherwise since.
+/// Updates a member's address or aim. The caller holds the membership lock.
+///
+/// A move or a repeated join keeps the current aim. A node that has moved does not know its aim, and an operator may
+/// have changed the aim since the first join.
 async fn set_node(
     core: &Core,
     membership: &Membership,
@@ -66,9 +68,9 @@ async fn set_node(
     let moved = known.address != request.address;
     let aim = aim.filter(|_| !moved && !request.replace).unwrap_or(known.aim);
     if moved {
-        // This node answers at its own address, of which nobody else but itself may know.
+        // A leader that has moved is alive by definition, so the liveness check does not apply to it.
         let moved_itself = id == core.peers.this().0 && request.address == *core.own_address;
-        if !moved_itself && removal::answers_but_at(&core.peers, RaftId(id), known, &request.address).await {
+        if !moved_itself && removal::is_alive_except_at(&core.peers, RaftId(id), known, &request.address).await {
             return Err(NodeError::Refused(format!(
                 "{} still answers at {}, as raft id {id:016x}: two nodes of one directory must not run",
                 known.name, known.address
@@ -85,5 +87,52 @@ async fn set_node(
     if *known == wanted {
         return Ok(());
     }
-    change_alone(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), Former::Leave).await
+    change_locked(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), FormerVoters::Leave).await
+}
+
+/// The maximum length of a node name. The server's flag has the same limit.
+const MAX_NAME_BYTES: usize = 64;
+
+/// Validates the name, address and raft id of a node to add.
+pub(super) fn check_request(request: &AddRequest) -> Result<(), NodeError> {
+    check_name(&request.name).map_err(NodeError::Invalid)?;
+    check_address(&request.address).map_err(NodeError::Invalid)?;
+    if request.raft_id == 0 {
+        return Err(NodeError::Invalid("the raft id must not be 0".to_owned()));
+    }
+    Ok(())
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with('.') || !name.chars().all(allowed) {
+        return Err(format!(
+            "a node name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`, and no dot in front; `{}` is not \
+             one",
+            name.escape_default()
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn invalid_names_and_addresses_are_rejected() {
+        for valid in ["n1", "db-3.eu_west", "A"] {
+            assert_eq!(check_name(valid), Ok(()));
+        }
+        for bad in ["", ".n", "a b", "a/b", "ä", "a\n", &"x".repeat(65)] {
+            assert!(check_name(bad).is_err(), "{bad:?}");
+        }
+        for valid in ["127.0.0.1:7001", "host.example:1", "[::1]:7001"] {
+            assert_eq!(check_address(valid), Ok(()));
+        }
+        for bad in ["", "host", ":1", "host:", "host:x", "host:0", "host:70000", "::1:7", "http://host:1", "a@b:1"] {
+            assert!(check_address(bad).is_err(), "{bad:?}");
+        }
+    }
 }

@@ -1,4 +1,17 @@
-//! Nodes that go, and voters that stop to vote.
+//! Removes members and demotes voters.
+//!
+//! A change commits only with a quorum of both the old and the new voters. If too few of the new voters are alive, it
+//! would block the log, and force cannot help. A forced change therefore removes the dead voters as well. This is an
+//! ordinary Raft change, so it loses no commit and allows no second leader. It reduces redundancy, and the removed
+//! nodes must be wiped before they rejoin.
+//!
+//! | live old voters | remaining voters | decision |
+//! | --- | --- | --- |
+//! | no quorum | - | `NoQuorum`: nothing can be committed |
+//! | a quorum | none | `NoVoterLeft` |
+//! | a quorum | a quorum is alive | `Allowed` |
+//! | a quorum | some are alive | `NeedsForce` |
+//! | a quorum | none are alive | `NoLiveVoterLeft` |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,28 +19,26 @@ use calamus_engine::ids::{ClusterId, RaftId};
 use calamus_proto::v1::{ObserveRequest, RemoveRequest};
 use futures::future::join_all;
 
-use super::change::{Change, Former, change_alone, ensure_leader};
-use super::quorum::{Verdict, decide};
-use super::{Progress, ids_called, removal};
-use crate::node_error::NodeError;
+use super::{Change, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named, removal};
+use crate::error::NodeError;
 use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
 
-/// Takes a node out.
-pub(crate) async fn remove(core: &Core, cluster: ClusterId, request: &RemoveRequest) -> Result<(), NodeError> {
+/// Removes a member.
+pub(crate) async fn remove(core: &Core, request: &RemoveRequest) -> Result<(), NodeError> {
     ensure_leader(core)?;
-    let forced = is_forced(cluster, &request.force_cluster_id)?;
-    let _one = core.changing.lock().await;
+    let forced = is_forced(core.peers.cluster(), &request.force_cluster_id)?;
+    let _lock = core.membership_lock.lock().await;
     let membership = core.membership();
     let membership = membership.membership();
-    let ids = ids_called(membership, &request.name)?;
+    let ids = ids_named(membership, &request.name)?;
     let mut out = ids.clone();
-    out.extend(also_out(core, membership, &request.name, &ids, forced).await?);
+    out.extend(dead_voters_to_remove(core, membership, &request.name, &ids, forced).await?);
     tracing::info!(name = %request.name, ?out, "nodes are removed");
-    change_alone(core, removal_of(membership, &out), Former::Leave).await
+    change_locked(core, removal_of(membership, &out), FormerVoters::Leave).await
 }
 
-/// The change that takes members out, whatever they are.
+/// The change that removes the members `out`, whether they are voters or learners.
 pub(super) fn removal_of(membership: &Membership, out: &BTreeSet<u64>) -> Change {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let removed_voters: BTreeSet<u64> = out.intersection(&voters).copied().collect();
@@ -42,15 +53,15 @@ pub(super) fn removal_of(membership: &Membership, out: &BTreeSet<u64>) -> Change
     Change::Batch(changes)
 }
 
-/// Makes an observer of a member. Not of the leader, which has to hand over before.
-pub(crate) async fn observe(core: &Core, cluster: ClusterId, request: &ObserveRequest) -> Result<Progress, NodeError> {
+/// Demotes a member to observer. A leader must transfer leadership before it is demoted.
+pub(crate) async fn observe(core: &Core, request: &ObserveRequest) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
-    let forced = is_forced(cluster, &request.force_cluster_id)?;
-    let _one = core.changing.lock().await;
+    let forced = is_forced(core.peers.cluster(), &request.force_cluster_id)?;
+    let _lock = core.membership_lock.lock().await;
     let membership = core.membership();
     let membership = membership.membership();
-    let ids = ids_called(membership, &request.name)?;
-    let done = Ok(Progress { done: true, behind: 0 });
+    let ids = ids_named(membership, &request.name)?;
+    let done = Ok(ChangeProgress { done: true, lag: 0 });
     let observed =
         |(id, node): (&u64, &NodeInfo)| (*id, NodeInfo { aim: Aim::Observer, replaces: None, ..node.clone() });
     let set: BTreeMap<u64, NodeInfo> = membership.nodes().filter(|(id, _)| ids.contains(id)).map(observed).collect();
@@ -59,30 +70,30 @@ pub(crate) async fn observe(core: &Core, cluster: ClusterId, request: &ObserveRe
         if set.iter().all(|(id, node)| membership.get_node(id) == Some(node)) {
             return done;
         }
-        change_alone(core, Change::SetNodes(set), Former::Stay).await?;
+        change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
         return done;
     }
-    // Members that leave and members that stay cannot be in one change: a leader that finishes it could not tell them apart.
-    let dead = also_out(core, membership, &request.name, &voters, forced).await?;
+    // Removals and demotions need separate changes: a leader that finishes a change treats all former voters alike.
+    let dead = dead_voters_to_remove(core, membership, &request.name, &voters, forced).await?;
     if !dead.is_empty() {
-        tracing::warn!(?dead, "voters that do not answer are taken out, as was forced");
-        change_alone(core, Change::RemoveVoters(dead.clone()), Former::Leave).await?;
+        tracing::warn!(?dead, "removing unresponsive voters, because the change is forced");
+        change_locked(core, Change::RemoveVoters(dead.clone()), FormerVoters::Leave).await?;
     }
     tracing::info!(name = %request.name, "a voter becomes an observer");
     let changes = vec![Change::SetNodes(set), Change::RemoveVoters(voters)];
     let out = dead.len();
-    change_alone(core, Change::Batch(changes), Former::Stay).await.map_err(|error| match out {
+    change_locked(core, Change::Batch(changes), FormerVoters::Stay).await.map_err(|error| match out {
         0 => error,
-        // Nobody is to think that nothing was changed.
+        // The first change is committed, so the error must not claim that nothing changed.
         _ => NodeError::Unknown(format!(
-            "{out} voters that do not answer were taken out, and must be wiped to come back; {} votes on: {error}",
+            "{out} voters that do not answer were taken out, and must be wiped to come back; {} still votes: {error}",
             request.name
         )),
     })?;
     done
 }
 
-/// Whether a request is forced.
+/// Whether the request is forced, which requires the correct cluster id.
 fn is_forced(cluster: ClusterId, typed: &str) -> Result<bool, NodeError> {
     if typed.is_empty() {
         return Ok(false);
@@ -95,11 +106,11 @@ fn is_forced(cluster: ClusterId, typed: &str) -> Result<bool, NodeError> {
     )))
 }
 
-/// The voters that have to go beside `out`, so that a quorum of those that are left answers. None, unless it is forced.
+/// Checks that a live quorum remains without `out`. If not, a forced request returns the dead voters to remove too.
 ///
-/// They are asked now: a change that is begun and cannot be committed holds up everything behind it, and a node that died
-/// a moment ago has answered lately.
-pub(super) async fn also_out(
+/// The voters are probed now, because a node that has just died still has a recent response, and a change that cannot
+/// commit blocks all later entries.
+pub(super) async fn dead_voters_to_remove(
     core: &Core,
     membership: &Membership,
     name: &str,
@@ -116,23 +127,23 @@ pub(super) async fn also_out(
     };
     let left = voters.difference(out).count();
     let why = match decide(&voters, &live, out) {
-        Verdict::Good => return Ok(BTreeSet::new()),
-        Verdict::WithoutTheDead(dead) if forced => return Ok(dead),
-        Verdict::WithoutTheDead(dead) => format!(
+        RemovalCheck::Allowed => return Ok(BTreeSet::new()),
+        RemovalCheck::NeedsForce(dead) if forced => return Ok(dead),
+        RemovalCheck::NeedsForce(dead) => format!(
             "without {name} only {} of the {left} voters that are left answer, which is no quorum: bring back {} first; or \
              force it with the id of the cluster, then {} are taken out too, and have to be wiped before they come back",
             left - dead.len(),
             named(&dead),
             named(&dead),
         ),
-        Verdict::NobodyLeft => format!("{name} is the last voter: there would be nobody to lead"),
-        Verdict::NoneAnswers => format!(
+        RemovalCheck::NoVoterLeft => format!("{name} is the last voter: no node could lead without it"),
+        RemovalCheck::NoLiveVoterLeft => format!(
             "without {name} none of the {left} voters that are left answers: {name} may be the only one with all that was \
              acknowledged; bring another back first; this cannot be forced"
         ),
-        Verdict::NoQuorum => format!(
+        RemovalCheck::NoQuorum => format!(
             "only {} of {} voters answer, which is no quorum: no change can be committed, so that nothing can be forced; \
-             bring nodes back; if they are lost for good, `calamus cluster recover` makes a new cluster of what is left",
+             bring nodes back; if they are permanently lost, `calamus cluster recover` makes a new cluster of what is left",
             live.len(),
             voters.len()
         ),
@@ -142,11 +153,89 @@ pub(super) async fn also_out(
 
 async fn answers_now(core: &Core, membership: &Membership, id: u64) -> bool {
     let node = membership.get_node(&id).expect("a voter is a member");
-    removal::answers_at(&core.peers, RaftId(id), node).await
+    removal::is_alive(&core.peers, RaftId(id), node).await
 }
 
-/// Whether a voter is this node, or has answered lately.
+/// Whether a voter is this node or has responded recently.
 pub(super) fn answers(core: &Core, id: u64) -> bool {
     let limit = core.config.election_timeout.end * 2;
     id == core.metrics().id || core.progress(id).last_answer.is_some_and(|age| age <= limit)
+}
+
+/// Whether a set of voters can be removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum RemovalCheck {
+    Allowed,
+    /// These dead voters must be removed too.
+    NeedsForce(BTreeSet<u64>),
+    NoVoterLeft,
+    NoLiveVoterLeft,
+    NoQuorum,
+}
+
+fn is_quorum(voters: &BTreeSet<u64>, live: &BTreeSet<u64>) -> bool {
+    voters.intersection(live).count() > voters.len() / 2
+}
+
+/// Decides whether `out` can be removed from `voters`, given the `live` nodes.
+fn decide(voters: &BTreeSet<u64>, live: &BTreeSet<u64>, out: &BTreeSet<u64>) -> RemovalCheck {
+    if !is_quorum(voters, live) {
+        return RemovalCheck::NoQuorum;
+    }
+    let left: BTreeSet<u64> = voters.difference(out).copied().collect();
+    if left.is_empty() {
+        return RemovalCheck::NoVoterLeft;
+    }
+    if is_quorum(&left, live) {
+        return RemovalCheck::Allowed;
+    }
+    let dead: BTreeSet<u64> = left.difference(live).copied().collect();
+    if dead.len() == left.len() { RemovalCheck::NoLiveVoterLeft } else { RemovalCheck::NeedsForce(dead) }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    fn set(bits: u32) -> BTreeSet<u64> {
+        (0..5).filter(|bit| bits & (1 << bit) != 0).collect()
+    }
+
+    /// Tries every combination of up to five voters, live nodes and removed nodes.
+    #[test]
+    fn a_change_is_allowed_exactly_if_it_can_be_committed() {
+        let mut seen = [0; 5];
+        for (voters, live, out) in (1..32).flat_map(|v| (0..32).flat_map(move |l| (0..32).map(move |o| (v, l, o)))) {
+            let (voters, live, out) = (set(voters), set(live), set(out));
+            let left: BTreeSet<u64> = voters.difference(&out).copied().collect();
+            let committed = |left: &BTreeSet<u64>| is_quorum(&voters, &live) && is_quorum(left, &live);
+            let case = format!("voters {voters:?}, live {live:?}, removing {out:?}");
+            match decide(&voters, &live, &out) {
+                RemovalCheck::Allowed => {
+                    assert!(committed(&left), "{case}");
+                    seen[0] += 1;
+                }
+                RemovalCheck::NeedsForce(dead) => {
+                    let rest: BTreeSet<u64> = left.difference(&dead).copied().collect();
+                    assert!(!committed(&left) && committed(&rest) && rest.is_subset(&live), "{case}");
+                    assert!(!dead.is_empty() && dead.is_disjoint(&live) && dead.is_subset(&left), "{case}");
+                    seen[1] += 1;
+                }
+                RemovalCheck::NoVoterLeft => {
+                    assert!(left.is_empty(), "{case}");
+                    seen[2] += 1;
+                }
+                RemovalCheck::NoLiveVoterLeft => {
+                    assert!(!left.is_empty() && left.is_disjoint(&live), "{case}");
+                    seen[3] += 1;
+                }
+                RemovalCheck::NoQuorum => {
+                    assert!(!is_quorum(&voters, &live), "{case}");
+                    seen[4] += 1;
+                }
+            }
+        }
+        assert!(seen.iter().all(|count| *count > 0), "a case never occurred: {seen:?}");
+    }
 }

@@ -1,52 +1,48 @@
-//! Who belongs to the cluster, and how that changes.
+//! Membership changes.
 //!
-//! ```text
-//! change      one change at a time, and what is known of it afterwards
-//! joining     nodes that come
-//! promotion   learners that become voters; a node in the place of another
-//! leaving     nodes that go, and voters that stop to vote
-//! quorum      whether they may, by who answers
-//! removal     whether a node is there, and what one that was taken out is told
-//! request     whether a request names a node in a way that can stand in a membership
-//! codec       a membership as bytes
-//! ```
+//! | file | role |
+//! | --- | --- |
+//! | `mod` | runs one change at a time and classifies its result |
+//! | `joining` | adds nodes and updates their entries |
+//! | `promotion` | promotes learners and replaces members |
+//! | `leaving` | removes members and demotes voters |
+//! | `removal` | probes liveness and notifies removed nodes |
 //!
-//! Rules kept here:
-//! - A node joins as a learner under the raft id of its directory and becomes a voter by itself once it has caught up,
-//!   if that is its aim. It never votes before: its log is part of what a quorum relies on. What a node is to be stands
-//!   in the membership; who votes, and will go on to, has the aim to.
-//! - A name may stand under two raft ids only while one replaces the other. The change that promotes the new one
-//!   removes the old one in the same step, so the quorum never grows by a node that is gone, and the old raft id,
-//!   whose log is lost, never counts again. A node of another name that takes a member's place does so in the same way.
-//! - A raft id is never given to another log: it is drawn with the directory. Removing a node removes its raft id for
-//!   good; the directory must be made anew to join again.
-//! - A node is replaced under its name, or moves to another address, only when it does not answer any more under its raft
-//!   id. A leader that was moved itself, as the only node of a cluster is, knows where it is. A node of another name may
-//!   replace one that lives, if that is said: both can be told apart, and the old one is told.
-//! - What would leave fewer live voters than a quorum is refused, or by force goes on without the dead: see `quorum`.
-//! - Once openraft has a change, only a refusal that left the membership as it was is *nothing was changed*. The two steps
-//!   of a change answer with the same errors; after the first, the change is on its way and the next leader finishes it.
-//! - A leader that stopped in the middle of a change left a joint membership; the next leader finishes it. Those whom it
-//!   makes voters no more stay members if their aim is another than to vote, else they leave: a change never has both.
+//! # Rules
+//!
+//! - A node joins as a learner. If its aim is to vote, it is promoted once it has caught up, and never earlier, because
+//!   quorums rely on its log. The membership stores each node's aim.
+//! - Two raft ids share a name only while one replaces the other. One change promotes the new node and removes the old
+//!   one, so a dead node never enlarges the quorum and a lost log never counts again. Replacement under a different
+//!   name works the same way.
+//! - A raft id is generated with its directory and is never reused. A removed node needs a new directory to rejoin.
+//! - A node can be replaced under its name, or change its address, only if its raft id no longer responds at the old
+//!   address. The exception is a leader that reports its own move. On explicit request, a node with a different name
+//!   may replace a live member, which is then notified.
+//! - A change that would leave no live quorum is rejected. With force, it removes the dead voters too.
+//! - An error from openraft means *nothing was changed* only if the membership is still the same. Both steps of a
+//!   change return the same errors, but after the first step the change is in progress.
+//! - The next leader finishes an interrupted joint change. Former voters stay members if their aim is no longer to
+//!   vote, and are removed otherwise. One change never mixes both kinds.
 
-mod change;
 mod joining;
 mod leaving;
 mod promotion;
-mod quorum;
 pub(crate) mod removal;
-mod request;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_engine::NodeIdentity;
-use calamus_engine::ids::{ClusterId, RaftId};
+use calamus_engine::ids::{ClusterId, RaftId, Term};
 use calamus_proto::v1 as proto;
 use calamus_proto::v1::{AddRequest, Member};
+use openraft::ChangeMembers;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
-use crate::node_error::NodeError;
-use crate::raft::core::Core;
+use crate::error::NodeError;
+use crate::raft::core::{Core, RaftRole};
 use crate::types::{Aim, Membership, NodeInfo};
 
 pub(crate) use self::joining::add;
@@ -54,20 +50,17 @@ pub(crate) use self::leaving::{observe, remove};
 #[cfg(test)]
 pub(crate) use self::promotion::PROMOTION_TICK;
 pub(crate) use self::promotion::{promote, promote_learners, replace};
-pub(crate) use self::request::is_address;
 pub use crate::types::codec;
 
-/// How far a change is that was agreed on and happens by itself.
+/// The progress of an accepted change that completes in the background.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Progress {
-    /// It has happened.
+pub(crate) struct ChangeProgress {
     pub(crate) done: bool,
-    /// How many entries the node lacks that is to vote.
-    pub(crate) behind: u64,
+    /// The number of entries that the future voter lacks.
+    pub(crate) lag: u64,
 }
 
-/// The members of a membership, in order of name. In a joint membership only who votes in both sets is a voter: who
-/// joins does not count alone yet, and who leaves does not count for long.
+/// Lists the members by name. In a joint membership, only nodes in both voter sets are listed as voters.
 #[must_use]
 pub fn members(membership: &Membership) -> Vec<Member> {
     let mut sets = membership.get_joint_config().iter();
@@ -87,7 +80,11 @@ pub fn members(membership: &Membership) -> Vec<Member> {
     members
 }
 
-/// An aim as a message has it.
+/// The members of the newest membership that this node knows to be committed.
+pub(crate) fn committed_members(core: &Core) -> Vec<Member> {
+    members(core.metrics().committed_membership_config.membership())
+}
+
 pub(crate) fn aim_to_wire(aim: Aim) -> proto::Aim {
     match aim {
         Aim::Voter => proto::Aim::Voter,
@@ -96,7 +93,7 @@ pub(crate) fn aim_to_wire(aim: Aim) -> proto::Aim {
     }
 }
 
-/// The aim that a request names; `None` for as it is.
+/// Decodes the aim in a request. `None` keeps the current aim.
 fn aim_from_wire(number: i32) -> Result<Option<Aim>, NodeError> {
     match proto::Aim::try_from(number) {
         Ok(proto::Aim::Unspecified) => Ok(None),
@@ -109,7 +106,7 @@ fn aim_from_wire(number: i32) -> Result<Option<Aim>, NodeError> {
     }
 }
 
-/// Refuses a node of another cluster.
+/// Rejects a node that belongs to another cluster.
 fn check_cluster(cluster: ClusterId, request: &AddRequest) -> Result<(), NodeError> {
     if request.cluster_id.is_empty() || request.cluster_id == cluster.to_string() {
         return Ok(());
@@ -120,8 +117,8 @@ fn check_cluster(cluster: ClusterId, request: &AddRequest) -> Result<(), NodeErr
     )))
 }
 
-/// The raft ids of the members of this name: one, or two while one replaces the other.
-fn ids_called(membership: &Membership, name: &str) -> Result<BTreeSet<u64>, NodeError> {
+/// The raft ids with this name: one, or two during a replacement.
+fn ids_named(membership: &Membership, name: &str) -> Result<BTreeSet<u64>, NodeError> {
     let ids: BTreeSet<u64> = membership.nodes().filter(|(_, node)| node.name == name).map(|(id, _)| *id).collect();
     if !ids.is_empty() {
         return Ok(ids);
@@ -130,22 +127,86 @@ fn ids_called(membership: &Membership, name: &str) -> Result<BTreeSet<u64>, Node
     Err(NodeError::Refused(format!("no member is called {name:?}; there are {}", names.join(", "))))
 }
 
-/// Whether this node is called so, as a member.
+/// Whether the membership lists this node under `name`.
 pub(crate) fn is_called(core: &Core, name: &str) -> bool {
     let membership = core.membership();
     membership.get_node(&core.peers.this().0).is_some_and(|node| node.name == name)
 }
 
-/// The membership of a new cluster of one.
+/// The membership of a new single-node cluster.
 #[must_use]
 pub fn of_one(id: RaftId, info: NodeInfo) -> Membership {
     Membership::new(vec![BTreeSet::from([id.0])], BTreeMap::from([(id.0, info)])).expect("one voter, which is a node")
 }
 
-/// The membership of a new cluster that is this node alone, as a membership frame holds it: what the restore of a backup
-/// writes where a first start would bootstrap.
+/// The encoded membership of a new cluster with only this node. A restore writes it instead of bootstrapping.
 #[must_use]
 pub fn of_node_alone(identity: &NodeIdentity) -> Bytes {
     let info = NodeInfo { name: identity.name.clone(), address: identity.advertise.clone(), ..NodeInfo::default() };
     codec::encode(&of_one(identity.raft_id, info))
+}
+
+/// After this time, a change is reported as undecided.
+const CHANGE_LIMIT: Duration = Duration::from_secs(10);
+
+type Change = ChangeMembers<u64, NodeInfo>;
+
+/// What happens to the nodes that lose their vote in a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FormerVoters {
+    /// They are removed.
+    Leave,
+    /// They remain members and keep receiving the log.
+    Stay,
+}
+
+/// The term that this node leads.
+fn ensure_leader(core: &Core) -> Result<Term, NodeError> {
+    match core.role() {
+        RaftRole::Elected { term } => Ok(term),
+        RaftRole::Following { term, leader } => {
+            Err(NodeError::NotLeader { leader: leader.and_then(|id| core.leader_info(term, id)) })
+        }
+        RaftRole::Stopped { why } => Err(NodeError::Stopped(why)),
+    }
+}
+
+/// Runs a change under the membership lock. Without the lock, the promotion task could mistake the joint membership
+/// between the two steps for an abandoned one.
+async fn change(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
+    let _lock = core.membership_lock.lock().await;
+    change_locked(core, change, former).await
+}
+
+/// Runs a change. The caller holds the membership lock.
+async fn change_locked(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
+    let before = core.effective_membership().await.map_err(NodeError::Stopped)?;
+    let changing = core.raft.change_membership(change, former == FormerVoters::Stay);
+    let result = tokio::time::timeout(CHANGE_LIMIT, changing).await.map_err(|_| NodeError::Timeout {
+        waited: CHANGE_LIMIT,
+        what: "the change of the membership is not committed; a quorum may be missing".to_owned(),
+    })?;
+    let Err(error) = result else { return Ok(()) };
+    let unknown = |why: String| NodeError::Unknown(format!("{why}; `cluster status` shows what became of the change"));
+    match error {
+        RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
+            Err(unknown("leadership was lost while the membership changed".to_owned()))
+        }
+        RaftError::Fatal(fatal) => Err(unknown(format!("the consensus ended while the membership changed: {fatal}"))),
+        RaftError::APIError(refusal) => {
+            let after = core.effective_membership().await.map_err(unknown)?;
+            if after != before {
+                return Err(unknown(format!("the membership changed in part: {refusal}")));
+            }
+            Err(match refusal {
+                ClientWriteError::ForwardToLeader(_) => {
+                    ensure_leader(core).err().unwrap_or(NodeError::NotLeader { leader: None })
+                }
+                ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(busy)) => {
+                    NodeError::Busy(busy.to_string())
+                }
+                other => NodeError::Refused(other.to_string()),
+            })
+        }
+    }
 }

@@ -1,35 +1,36 @@
-//! Learners that become voters, by themselves or because an operator says so.
+//! Promotes learners to voters, automatically or on request.
 //!
-//! What a node is to be stands in the membership, so a leader that follows another goes on with what that one began.
+//! The membership stores each node's aim, so a new leader continues the promotions of its predecessor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use calamus_engine::ids::{ClusterId, RaftId};
+use calamus_engine::ids::RaftId;
 use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
 
-use super::change::{Change, Former, change, change_alone, ensure_leader};
-use super::leaving::{also_out, answers, removal_of};
-use super::{Progress, check_cluster, ids_called, removal, request};
-use crate::node_error::NodeError;
+use super::leaving::{answers, dead_voters_to_remove, removal_of};
+use super::{
+    Change, ChangeProgress, FormerVoters, change, change_locked, check_cluster, ensure_leader, ids_named, removal,
+};
+use crate::error::NodeError;
 use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
 
-/// How often a leader looks for learners to promote.
+/// How often the leader checks for learners to promote.
 pub(crate) const PROMOTION_TICK: Duration = Duration::from_millis(50);
 
-/// Gives a member the aim to vote. It does so by itself once it has caught up.
-pub(crate) async fn promote(core: &Core, request: &PromoteRequest) -> Result<Progress, NodeError> {
+/// Sets a member's aim to voter. The promotion follows once it has caught up.
+pub(crate) async fn promote(core: &Core, request: &PromoteRequest) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
     let membership = core.membership();
     let membership = membership.membership();
-    let ids = ids_called(membership, &request.name)?;
-    // While one of two of the same name replaces the other, it is the one that does not vote yet.
+    let ids = ids_named(membership, &request.name)?;
+    // During a replacement two members share the name. Pick the learner.
     let Some(id) = membership.learner_ids().find(|id| ids.contains(id)) else {
-        return Ok(Progress { done: is_settled(core), behind: 0 });
+        return Ok(ChangeProgress { done: is_settled(core), lag: 0 });
     };
     aim_to_vote(core, membership, id, None).await?;
-    Ok(Progress { done: false, behind: behind(core, id) })
+    Ok(ChangeProgress { done: false, lag: lag(core, id) })
 }
 
 async fn aim_to_vote(core: &Core, membership: &Membership, id: u64, replaces: Option<u64>) -> Result<(), NodeError> {
@@ -38,10 +39,10 @@ async fn aim_to_vote(core: &Core, membership: &Membership, id: u64, replaces: Op
     if *node == wanted {
         return Ok(());
     }
-    change(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), Former::Leave).await
+    change(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), FormerVoters::Leave).await
 }
 
-/// Whether the newest membership is committed, and no step of a change.
+/// Whether the newest membership is committed and not joint.
 fn is_settled(core: &Core) -> bool {
     let metrics = core.metrics();
     let newest = &metrics.membership_config;
@@ -49,18 +50,19 @@ fn is_settled(core: &Core) -> bool {
 }
 
 /// How many entries a member lacks, as far as this leader knows.
-fn behind(core: &Core, id: u64) -> u64 {
+fn lag(core: &Core, id: u64) -> u64 {
     let last = core.last_log_index().map_or(0, |last| last.0);
     last - core.progress(id).matched.map_or(0, |matched| matched.0).min(last)
 }
 
-/// Puts a node in the place of a member of another name: it becomes a learner, and the change that makes a voter of it
-/// takes the old one out. So the voters are never one more, of whom one is gone.
-pub(crate) async fn replace(core: &Core, cluster: ClusterId, request: &ReplaceRequest) -> Result<Progress, NodeError> {
+/// Replaces a member with a node of another name. The new node joins as a learner, and its promotion removes the old
+/// member in the same change, so the number of voters never grows.
+pub(crate) async fn replace(core: &Core, request: &ReplaceRequest) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
-    let new = request.new.as_ref().ok_or_else(|| NodeError::Invalid("replaced by which node?".to_owned()))?;
-    request::check(new)?;
-    check_cluster(cluster, new)?;
+    let new =
+        request.new.as_ref().ok_or_else(|| NodeError::Invalid("the request names no replacement node".to_owned()))?;
+    super::joining::check_request(new)?;
+    check_cluster(core.peers.cluster(), new)?;
     if new.name == request.old {
         return Err(NodeError::Refused(format!(
             "a node that has the name {} takes its place by itself when it joins; start it with --join",
@@ -70,10 +72,10 @@ pub(crate) async fn replace(core: &Core, cluster: ClusterId, request: &ReplaceRe
     let membership = core.membership();
     let membership = membership.membership();
     let votes = membership.voter_ids().any(|id| id == new.raft_id);
-    let old: BTreeSet<u64> = match ids_called(membership, &request.old) {
+    let old: BTreeSet<u64> = match ids_named(membership, &request.old) {
         Ok(old) => old,
-        // The same request once more.
-        Err(_) if votes => return Ok(Progress { done: is_settled(core), behind: 0 }),
+        // A retry of a replacement that has completed.
+        Err(_) if votes => return Ok(ChangeProgress { done: is_settled(core), lag: 0 }),
         Err(error) => return Err(error),
     };
     let (Some(old_id), 1) = (old.first().copied(), old.len()) else {
@@ -84,27 +86,27 @@ pub(crate) async fn replace(core: &Core, cluster: ClusterId, request: &ReplaceRe
     }
     if !membership.voter_ids().any(|id| id == old_id) {
         return Err(NodeError::Refused(format!(
-            "{} does not vote, and who takes its place would: remove it, and let the other join as what it was",
+            "{} does not vote, but its replacement would: remove it, and let the new node join in the same role",
             request.old
         )));
     }
     check_old(core, membership, request, old_id).await?;
     if votes {
-        let _one = core.changing.lock().await;
-        also_out(core, membership, &request.old, &old, false).await?;
-        change_alone(core, removal_of(membership, &old), Former::Leave).await?;
-        return Ok(Progress { done: true, behind: 0 });
+        let _lock = core.membership_lock.lock().await;
+        dead_voters_to_remove(core, membership, &request.old, &old, false).await?;
+        change_locked(core, removal_of(membership, &old), FormerVoters::Leave).await?;
+        return Ok(ChangeProgress { done: true, lag: 0 });
     }
-    take_in(core, membership, new, old_id).await?;
-    Ok(Progress { done: false, behind: behind(core, new.raft_id) })
+    add_replacement(core, membership, new, old_id).await?;
+    Ok(ChangeProgress { done: false, lag: lag(core, new.raft_id) })
 }
 
-/// Refuses to replace a node that answers, unless that may be.
+/// Rejects the replacement of a live node, unless the request allows it.
 async fn check_old(core: &Core, membership: &Membership, request: &ReplaceRequest, old: u64) -> Result<(), NodeError> {
     let node = membership.get_node(&old).expect("it is a member");
     let new = request.new.as_ref().and_then(|new| membership.get_node(&new.raft_id));
-    let under_way = new.is_some_and(|new| new.replaces == Some(old));
-    if request.old_may_be_alive || under_way || !removal::answers_at(&core.peers, RaftId(old), node).await {
+    let in_flight = new.is_some_and(|new| new.replaces == Some(old));
+    if request.old_may_be_alive || in_flight || !removal::is_alive(&core.peers, RaftId(old), node).await {
         return Ok(());
     }
     Err(NodeError::Refused(format!(
@@ -113,7 +115,7 @@ async fn check_old(core: &Core, membership: &Membership, request: &ReplaceReques
     )))
 }
 
-async fn take_in(core: &Core, membership: &Membership, new: &AddRequest, old: u64) -> Result<(), NodeError> {
+async fn add_replacement(core: &Core, membership: &Membership, new: &AddRequest, old: u64) -> Result<(), NodeError> {
     if let Some(known) = membership.get_node(&new.raft_id) {
         if known.name != new.name || known.address != new.address {
             return Err(NodeError::Refused(format!(
@@ -123,28 +125,24 @@ async fn take_in(core: &Core, membership: &Membership, new: &AddRequest, old: u6
         }
         return aim_to_vote(core, membership, new.raft_id, Some(old)).await;
     }
-    if ids_called(membership, &new.name).is_ok() {
+    if ids_named(membership, &new.name).is_ok() {
         return Err(NodeError::Refused(format!("another node is called {} already: choose another name", new.name)));
     }
     let (name, address) = (new.name.clone(), new.address.clone());
     let info = NodeInfo { name, address, aim: Aim::Voter, replaces: Some(old) };
-    tracing::info!(name = %info.name, raft_id = new.raft_id, replaces = old, "a node comes to replace another");
-    change(core, Change::AddNodes(BTreeMap::from([(new.raft_id, info)])), Former::Leave).await
+    tracing::info!(name = %info.name, raft_id = new.raft_id, replaces = old, "a node joins to replace another");
+    change(core, Change::AddNodes(BTreeMap::from([(new.raft_id, info)])), FormerVoters::Leave).await
 }
 
 /// Promotes learners and finishes joint memberships, while this node leads. Runs until the core stops.
 pub(crate) async fn promote_learners(core: Core) {
     let mut tick = tokio::time::interval(PROMOTION_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = tick.tick() => {}
-            () = core.stopped() => return,
-        }
-        if ensure_leader(&core).is_err() {
+    while core.runs_after(tick.tick()).await {
+        if !core.is_elected() {
             continue;
         }
-        let Ok(_one) = core.changing.try_lock() else {
+        let Ok(_lock) = core.membership_lock.try_lock() else {
             continue;
         };
         let metrics = core.metrics();
@@ -153,22 +151,22 @@ pub(crate) async fn promote_learners(core: Core) {
         }
         let next = next_change(&core, metrics.membership_config.membership()).await;
         if let Some((next, former)) = next
-            && let Err(error) = change_alone(&core, next, former).await
+            && let Err(error) = change_locked(&core, next, former).await
         {
             tracing::warn!(%error, "a learner is not promoted yet");
         }
     }
 }
 
-/// What becomes of those whom a joint membership, that another leader left behind, makes voters no more.
-fn former(membership: &Membership) -> Former {
+/// Derives the fate of the former voters in a joint membership that an earlier leader did not finish.
+fn former(membership: &Membership) -> FormerVoters {
     let sets = membership.get_joint_config();
-    let (Some(old), Some(new)) = (sets.first(), sets.last()) else { return Former::Leave };
+    let (Some(old), Some(new)) = (sets.first(), sets.last()) else { return FormerVoters::Leave };
     let stays = |id: &u64| membership.get_node(id).is_some_and(|node| node.aim != Aim::Voter);
-    if old.difference(new).any(stays) { Former::Stay } else { Former::Leave }
+    if old.difference(new).any(stays) { FormerVoters::Stay } else { FormerVoters::Leave }
 }
 
-async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, Former)> {
+async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, FormerVoters)> {
     if membership.get_joint_config().len() > 1 {
         return Some((Change::AddVoterIds(BTreeSet::new()), former(membership)));
     }
@@ -180,26 +178,26 @@ async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, Fo
     let wants = |id: &u64| membership.get_node(id).is_some_and(|node| node.aim == Aim::Voter);
     let ready = membership.learner_ids().filter(|id| wants(id) && caught_up(id) && answers(core, *id));
     for learner in ready {
-        if has_a_living_namesake(core, membership, learner).await {
+        if has_live_namesake(core, membership, learner).await {
             tracing::debug!(raft_id = learner, "a learner waits until the node that it replaces is gone");
         } else {
-            return Some((promotion(membership, learner), Former::Leave));
+            return Some((promotion(membership, learner), FormerVoters::Leave));
         }
     }
     None
 }
 
-async fn has_a_living_namesake(core: &Core, membership: &Membership, learner: u64) -> bool {
+async fn has_live_namesake(core: &Core, membership: &Membership, learner: u64) -> bool {
     let name = membership.get_node(&learner).map(|node| node.name.as_str());
     for (id, node) in membership.nodes().filter(|(id, node)| Some(node.name.as_str()) == name && **id != learner) {
-        if removal::answers_at(&core.peers, RaftId(*id), node).await {
+        if removal::is_alive(&core.peers, RaftId(*id), node).await {
             return true;
         }
     }
     false
 }
 
-/// The one change that makes `learner` a voter and takes out whoever it replaces.
+/// The single change that promotes `learner` and removes the members that it replaces.
 fn promotion(membership: &Membership, learner: u64) -> Change {
     let node = membership.get_node(&learner).expect("it is a member");
     let goes =

@@ -1,18 +1,16 @@
-//! Whether a node is there, and whether it has been taken out.
+//! Probes whether a member is alive, and lets a node find out that it was removed.
 //!
-//! A node that is replaced, or whose address changes, must not be there any more under its raft id: two nodes of one
-//! name would both believe to be it. So it is asked, at the address that the membership has, and where it was found if that is
-//! another.
+//! Before a node is replaced or changes its address, its raft id must no longer respond. Otherwise two processes would
+//! claim one name. The probe tries both the address in the membership and any discovered address.
 //!
-//! A node that was removed while it did not run, or whose last entries did not reach it, is never told by the log: it
-//! is not fed any more, and stands for election in a cluster that goes on without it. It is told when it asks: a leader
-//! that a quorum answers refuses a vote, or a read index, to whoever its committed membership does not name, and says
-//! as of which log id. The node believes that only if its own newest membership names it and is older: a node that has
-//! just been added, and a leader that does not know yet that it was replaced, both fall out.
+//! A removed node usually misses the entry that removes it, and keeps campaigning. A leader with a live quorum
+//! therefore rejects vote and read index requests from non-members, and includes the log id of its committed
+//! membership. The node accepts this notice only if its own membership contains it and is older. That rules out a newly
+//! added node and a stale leader.
 //!
-//! Sometimes it does get that last entry, from a stream that was about to be closed. Then it knows by itself: a committed
-//! membership named it, and a later one does not. A raft id is never added again. (That a committed one does not name it
-//! says nothing alone: a new node goes through all that there were before it.)
+//! If the node does receive the entry, it sees that one committed membership contains it and a later one does not. Raft
+//! ids are never added twice, so this is conclusive. Absence alone is not, because a new node replays all earlier
+//! memberships.
 
 use std::time::Duration;
 
@@ -23,24 +21,23 @@ use tonic::Status;
 use crate::cluster::discovery;
 use crate::raft::core::Core;
 use crate::raft::peers::{Peers, client_at};
-use crate::types::{NodeInfo, convert};
+use crate::types::{self, NodeInfo};
 
-/// How long a node may take to say that it is there.
+/// The timeout of a liveness probe.
 const PROBE_LIMIT: Duration = Duration::from_millis(500);
 
-/// Whether the node of raft id `id` answers where `node` says that it is, or where it was found.
-pub(super) async fn answers_at(peers: &Peers, id: RaftId, node: &NodeInfo) -> bool {
-    answers_but_at(peers, id, node, "").await
+/// Whether raft id `id` responds at its listed or discovered address.
+pub(super) async fn is_alive(peers: &Peers, id: RaftId, node: &NodeInfo) -> bool {
+    is_alive_except_at(peers, id, node, "").await
 }
 
-/// The same, where the process that is at `address` does not count. It may answer at the old address, too, if that is another
-/// name of the same place; then it says that it is at `address`.
-pub(super) async fn answers_but_at(peers: &Peers, id: RaftId, node: &NodeInfo, address: &str) -> bool {
+/// Like [`is_alive`], but ignores the process that advertises `address`. The old address may be an alias of that one.
+pub(super) async fn is_alive_except_at(peers: &Peers, id: RaftId, node: &NodeInfo, address: &str) -> bool {
     if id == peers.this() {
         return true;
     }
     let mut places = vec![peers.address_of(node).to_owned()];
-    places.extend(peers.places.of(id).filter(|found| found != address && *found != places[0]));
+    places.extend(peers.address_book.of(id).filter(|found| found != address && *found != places[0]));
     for place in places {
         if is_there(peers, id, &place).await
             && discovery::own_address(peers, &place).await.is_none_or(|own| own != address)
@@ -53,12 +50,12 @@ pub(super) async fn answers_but_at(peers: &Peers, id: RaftId, node: &NodeInfo, a
 
 async fn is_there(peers: &Peers, id: RaftId, address: &str) -> bool {
     let Ok(mut client) = client_at(address, PROBE_LIMIT) else { return false };
-    // Refused by every node but that one. The answer is of no interest.
+    // Any other node rejects the envelope. The content of the response is irrelevant.
     let request = wire::LeaderLostRequest { envelope: peers.envelope(id), vote: Some(wire::Vote::default()) };
     matches!(tokio::time::timeout(PROBE_LIMIT, client.leader_lost(request)).await, Ok(Ok(_)))
 }
 
-/// What a node is told that is not a member any more.
+/// The message for a node that is no longer a member.
 pub(crate) fn text(id: RaftId) -> String {
     format!(
         "raft id {:016x} was removed or replaced, and takes no part any more; to come back: end this node, remove its \
@@ -67,31 +64,31 @@ pub(crate) fn text(id: RaftId) -> String {
     )
 }
 
-/// Refuses whoever this node, as a leader that a quorum answers, knows not to be a member.
-#[allow(clippy::result_large_err)] // a Status is what gRPC answers with
+/// Rejects `id` if this node leads a live quorum and its committed membership does not contain `id`.
 pub(crate) fn check_member(core: &Core, id: RaftId) -> Result<(), Status> {
     let Some(as_of) = core.missing_in_committed(id.0) else { return Ok(()) };
     if !core.leads_a_quorum() {
         return Ok(());
     }
-    Err(convert::removed_status(text(id), as_of))
+    Err(types::removed_status(text(id), as_of))
 }
 
-/// Takes note of what a leader says of this node, and its own log from the call on. Runs until the core stops.
+/// Watches removal notices and the local membership for this node's removal. Runs until the core stops.
 pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
     let mut was_member = core.is_committed_member();
     async move {
-        let (mut told, mut seen) = (core.peers.told_removed(), core.watch());
+        let (mut notice, mut seen) = (core.peers.removal_notice(), core.watch());
         loop {
             tokio::select! {
-                told = told.changed() => if told.is_err() { return },
+                notice = notice.changed() => if notice.is_err() { return },
                 more = core.changed(&mut seen) => if !more { return },
                 () = core.stopped() => return,
             }
             let is_member = core.is_committed_member();
-            let as_of: Option<LogId> = *told.borrow_and_update();
-            if (was_member && !is_member) || as_of.is_some_and(|as_of| core.believes_removal(as_of)) {
-                core.leave();
+            let as_of: Option<LogId> = *notice.borrow_and_update();
+            let removed = (was_member && !is_member) || as_of.is_some_and(|as_of| core.believes_removal(as_of));
+            if removed && core.leave() {
+                tracing::error!("{}", text(core.peers.this()));
             }
             was_member |= is_member;
         }

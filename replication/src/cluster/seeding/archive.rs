@@ -1,5 +1,5 @@
-//! Backups as a source: the pages of a full one and the frames of its increments, to the end of a chain. The frames behind it
-//! come from a node.
+//! Backups as a seed source. They supply the pages of a full backup and the frames of its increments. A node supplies
+//! the remaining frames.
 
 use std::ops::ControlFlow;
 
@@ -8,7 +8,7 @@ use calamus_engine::backup::{Backups, RestoreError};
 use calamus_engine::ids::{ClusterId, DatabaseId};
 use calamus_engine::seed::{SeedChunk, SeedResume};
 
-/// A place with backups of this cluster.
+/// A location that holds backups of this cluster.
 pub struct SeedArchive {
     name: String,
     backups: Backups,
@@ -17,23 +17,23 @@ pub struct SeedArchive {
 }
 
 impl SeedArchive {
-    /// The backups of a place, for a node of the cluster that they are of.
+    /// Creates a source that accepts only backups of the database and cluster of `node`.
     #[must_use]
     pub fn new(name: impl Into<String>, backups: Backups, node: &Engine) -> Self {
         let (database_id, cluster_id) = (node.database_id(), node.identity().cluster_id);
         Self { name: name.into(), backups, database_id, cluster_id }
     }
 
-    /// What it is called, for people.
+    /// The display name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Hands the newest chain to `on_piece`, or what comes behind `received` of it: see [`Backups::seed`]. Blocks.
+    /// Passes the newest backup chain to `on_piece`, resuming after `received`; see [`Backups::seed`]. Blocks.
     ///
     /// # Errors
-    /// When it cannot be reached, its newest chain is not of this cluster, or what was received is of something else.
+    /// If the location is unreachable, the chain belongs to another cluster, or it does not match `received`.
     pub fn seed(
         &self,
         received: Option<&SeedResume>,

@@ -1,7 +1,7 @@
-//! What this node receives: fed to the engine's receiver by a thread for blocking work, left as it is when the stream ends
-//! early, and verified when it is complete.
+//! The generation that a seeding fills. A blocking thread feeds chunks to the engine's receiver. The data survives an
+//! interrupted stream, and is verified once it is complete.
 //!
-//! Memory: the chunks that wait between the network and the disk, of which each is a message at most.
+//! Memory use is bounded by a few buffered chunks, each at most one message in size.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,56 +14,56 @@ use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::{Seeded, SeedingError};
-use crate::raft::state_machine::meta_of;
+use super::SeedingError;
+use crate::raft::state_machine::{Seeded, meta_of};
 
-/// Chunks that wait between the network and the disk.
+/// The number of chunks buffered between the network and the disk.
 const CHUNKS_WAITING: usize = 2;
-/// Looks at how far a verification is, in each stall limit.
-const LOOKS: u32 = 4;
-/// Between two of them, at least.
-const LOOK_LEAST: Duration = Duration::from_millis(1);
+/// How many times per stall limit the progress of a verification is polled.
+const POLLS: u32 = 4;
+/// The minimum poll interval.
+const MIN_POLL: Duration = Duration::from_millis(1);
 
 /// A generation that is being filled.
 pub(crate) struct Filling {
     content: Content,
-    /// Received of all streams, in bytes.
+    /// The bytes received from all sources.
     received: u64,
     /// The length of the source's data file, in bytes; 0 before it is known.
     total: u64,
-    /// The raft ids of the nodes that something came from.
+    /// The raft ids of the nodes that have supplied data.
     fed_by: BTreeSet<u64>,
 }
 
 enum Content {
     Receiver(Box<SeedReceiver>),
     Verified(Box<VerifiedSeed>),
-    /// Something went wrong with it, so it was dropped.
+    /// Dropped after an error.
     Gone,
 }
 
-/// Who watches a seeding: is told the bytes received and the source's with each chunk, and while it is
-/// verified as long as there is progress.
-pub(crate) struct Watch<'w> {
+/// The target, timeout and progress callback of a seeding. `progress` gets the received and total bytes after each
+/// chunk, and periodically while the verification advances.
+pub(crate) struct SeedMonitor<'w> {
     pub(crate) at_least: LogId,
-    /// A source that sends nothing for so long has failed.
+    /// A source fails if it sends nothing for this long.
     pub(crate) stall_limit: Duration,
     pub(crate) progress: &'w (dyn Fn(u64, u64) + Sync),
 }
 
-fn unusable(error: SeedError) -> SeedingError {
+fn unusable(error: impl std::fmt::Display) -> SeedingError {
     SeedingError::Unusable(error.to_string())
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, SeedingError> {
-    tokio::task::spawn_blocking(work).await.map_err(|panic| SeedingError::Unusable(panic.to_string()))
+    tokio::task::spawn_blocking(work).await.map_err(unusable)
 }
 
 impl Filling {
-    /// Takes the engine's one receiver.
+    /// Acquires the engine's only seed receiver.
     ///
     /// # Errors
-    /// [`SeedingError::Busy`] while another seeding has it, perhaps one whose task has gone; those of the disk.
+    /// [`SeedingError::Busy`] while another seeding holds it, even an abandoned one. Also disk errors.
     pub(crate) async fn begin(engine: &Engine) -> Result<Self, SeedingError> {
         let engine = engine.clone();
         let taken = blocking(move || engine.seed_receiver()).await?;
@@ -74,53 +74,50 @@ impl Filling {
         Ok(Self { content: Content::Receiver(Box::new(receiver)), received: 0, total: 0, fed_by: BTreeSet::new() })
     }
 
-    /// Nothing.
+    /// An empty placeholder.
     pub(crate) fn gone() -> Self {
         Self { content: Content::Gone, received: 0, total: 0, fed_by: BTreeSet::new() }
     }
 
-    /// Whether nothing can come of it any more.
+    /// Whether the data was dropped.
     pub(crate) fn is_gone(&self) -> bool {
         matches!(self.content, Content::Gone)
     }
 
-    /// Notes whom the next stream comes from.
+    /// Records the source of the next stream.
     pub(crate) fn fed_by(&mut self, source: u64) {
         self.fed_by.insert(source);
     }
 
-    /// Whom something came from.
+    /// The nodes that have supplied data.
     pub(crate) fn sources(&self) -> impl Iterator<Item = u64> + '_ {
         self.fed_by.iter().copied()
     }
 
-    /// Received of all streams, in bytes.
+    /// The bytes received from all sources.
     pub(crate) fn received(&self) -> u64 {
         self.received
     }
 
     /// The term of its last entry, if it is verified.
     pub(crate) fn term(&self) -> Option<u64> {
-        match &self.content {
-            Content::Verified(verified) => verified.applied().log_id.map(|last| last.term.0),
-            _ => None,
-        }
+        self.verified_end().map(|last| last.term.0)
     }
 
-    /// Whether it is verified, and reaches so far.
+    fn verified_end(&self) -> Option<LogId> {
+        let Content::Verified(verified) = &self.content else { return None };
+        verified.applied().log_id
+    }
+
+    /// Whether the generation is verified and includes `at_least`.
     pub(crate) fn reaches(&self, at_least: LogId) -> bool {
-        match &self.content {
-            Content::Verified(verified) => {
-                verified.applied().log_id.is_some_and(|reached| reached.index >= at_least.index)
-            }
-            _ => false,
-        }
+        self.verified_end().is_some_and(|reached| reached.index >= at_least.index)
     }
 
-    /// Where another stream goes on; `None` for one from the beginning.
+    /// The position at which the next stream resumes, or `None` to start from the beginning.
     ///
     /// # Errors
-    /// Those of the disk; it is gone then.
+    /// A disk error, which drops the data.
     pub(crate) async fn resume(&mut self) -> Result<Option<SeedResume>, SeedingError> {
         let content = std::mem::replace(&mut self.content, Content::Gone);
         let receiver = blocking(move || match content {
@@ -134,18 +131,18 @@ impl Filling {
         Ok(resume)
     }
 
-    /// Feeds a stream until it ends. Returns whether it was done, which says that it reaches as far as is wanted.
+    /// Feeds a stream until it ends. Returns whether the seed is complete and reaches the target.
     ///
     /// # Errors
-    /// Why it came to no end; unless it is gone, it goes on from there. What `cut` says, if that comes first.
+    /// If the stream fails or `interrupted` resolves first. The seeding can resume unless [`Self::is_gone`].
     pub(crate) async fn feed(
         &mut self,
         stream: impl Stream<Item = Result<SeedChunk, SeedingError>>,
-        watch: &Watch<'_>,
-        cut: impl Future<Output = SeedingError>,
+        watch: &SeedMonitor<'_>,
+        interrupted: impl Future<Output = SeedingError>,
     ) -> Result<bool, SeedingError> {
         let Content::Receiver(receiver) = std::mem::replace(&mut self.content, Content::Gone) else {
-            return Err(SeedingError::Unusable("what was received is lost".to_owned()));
+            return Err(SeedingError::Unusable("the received data was dropped".to_owned()));
         };
         let (sender, mut chunks) = mpsc::channel::<SeedChunk>(CHUNKS_WAITING);
         let feeding = tokio::task::spawn_blocking(move || {
@@ -153,14 +150,14 @@ impl Filling {
             while let Some(chunk) = chunks.blocking_recv() {
                 receiver.feed(chunk)?;
             }
-            Ok(receiver)
+            Ok::<_, SeedError>(receiver)
         });
         let pumped = tokio::select! {
             pumped = self.pump(stream, sender, watch) => pumped,
-            why = cut => Err(why),
+            why = interrupted => Err(why),
         };
-        // What was sent is fed, whatever became of the stream.
-        let fed = feeding.await.map_err(|panic| SeedingError::Unusable(panic.to_string()))?;
+        // Buffered chunks are written even if the stream has failed.
+        let fed = feeding.await.map_err(unusable)?;
         self.content = Content::Receiver(fed.map_err(unusable)?);
         pumped
     }
@@ -169,7 +166,7 @@ impl Filling {
         &mut self,
         stream: impl Stream<Item = Result<SeedChunk, SeedingError>>,
         sender: mpsc::Sender<SeedChunk>,
-        watch: &Watch<'_>,
+        watch: &SeedMonitor<'_>,
     ) -> Result<bool, SeedingError> {
         let mut stream = std::pin::pin!(stream);
         loop {
@@ -188,26 +185,26 @@ impl Filling {
             let done = match &chunk {
                 SeedChunk::Done { last, .. } => {
                     let reached = last.filter(|last| last.index >= watch.at_least.index);
-                    // Not fed: it can still go on.
+                    // Withhold the final chunk, so that another source can resume.
                     reached.ok_or(SeedingError::TooOld { got: *last, wanted: watch.at_least })?;
                     true
                 }
                 _ => false,
             };
-            // A closed channel means that the engine refused a chunk; the feeding thread knows why.
+            // A closed channel means that the engine rejected a chunk. The feeding thread returns the error.
             if sender.send(chunk).await.is_err() || done {
                 return Ok(done);
             }
         }
     }
 
-    /// Verifies what was received. It takes as long as it takes, whether somebody waits for it or not.
+    /// Verifies the received data. The verification has no timeout and cannot be cancelled.
     ///
     /// # Errors
-    /// Why it is not usable; it is gone then.
-    pub(crate) async fn verify(&mut self, watch: &Watch<'_>) -> Result<(), SeedingError> {
+    /// If the data is unusable. It is then dropped.
+    pub(crate) async fn verify(&mut self, watch: &SeedMonitor<'_>) -> Result<(), SeedingError> {
         let Content::Receiver(receiver) = std::mem::replace(&mut self.content, Content::Gone) else {
-            return Err(SeedingError::Unusable("what was received is lost".to_owned()));
+            return Err(SeedingError::Unusable("the received data was dropped".to_owned()));
         };
         let steps = receiver.progress();
         let verifying = tokio::task::spawn_blocking(move || receiver.verify());
@@ -217,34 +214,34 @@ impl Filling {
         Ok(())
     }
 
-    /// What is to be switched in, if it is verified.
+    /// Returns the generation to install.
     ///
     /// # Errors
-    /// When it is not, or its membership cannot be read.
+    /// If it is not verified, or its membership cannot be decoded.
     pub(crate) fn finish(self) -> Result<Seeded, SeedingError> {
         let Content::Verified(verified) = self.content else {
             return Err(SeedingError::Unusable("it is not verified".to_owned()));
         };
-        let meta = meta_of(&verified.applied()).map_err(|error| SeedingError::Unusable(error.to_string()))?;
+        let meta = meta_of(&verified.applied()).map_err(unusable)?;
         Ok(Seeded { verified: *verified, meta, bytes: self.received })
     }
 }
 
-/// Waits for the verified generation, and says now and then that there was progress with it, if there was.
+/// Waits for the verification, and calls `progress` periodically while it advances.
 async fn watched(
     mut verifying: JoinHandle<Result<VerifiedSeed, SeedError>>,
     steps: &SeedProgress,
     stall_limit: Duration,
     progress: impl Fn(),
 ) -> Result<VerifiedSeed, SeedingError> {
-    let mut look = tokio::time::interval((stall_limit / LOOKS).max(LOOK_LEAST));
+    let mut poll = tokio::time::interval((stall_limit / POLLS).max(MIN_POLL));
     let mut seen = steps.steps();
     loop {
         tokio::select! {
             verified = &mut verifying => {
-                return verified.map_err(|panic| SeedingError::Unusable(panic.to_string()))?.map_err(unusable);
+                return verified.map_err(unusable)?.map_err(unusable);
             }
-            _ = look.tick() => {
+            _ = poll.tick() => {
                 let before = std::mem::replace(&mut seen, steps.steps());
                 if seen != before {
                     progress();
@@ -264,11 +261,11 @@ mod tests {
     use crate::tests::support;
 
     #[tokio::test]
-    async fn a_seeding_is_busy_as_long_as_anybody_holds_the_receiver() {
+    async fn only_one_seeding_can_hold_the_receiver() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let identity = support::identity(1, "n", "h:1");
         let engine = support::create(Arc::new(RealDisk::new()), &directory.path().join("n"), &identity);
-        let held = Filling::begin(&engine).await.expect("nobody has it");
+        let held = Filling::begin(&engine).await.expect("the receiver is free");
         assert!(matches!(Filling::begin(&engine).await, Err(SeedingError::Busy)));
         drop(held);
         assert!(Filling::begin(&engine).await.is_ok());

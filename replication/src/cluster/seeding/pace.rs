@@ -1,48 +1,40 @@
-//! How fast a node sends: as a source, all of its streams together, so that whoever is seeded leaves the writers their disk.
+//! The combined rate limit of a node's seed streams, which leaves disk bandwidth for writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use calamus_engine::replica::RateLimiter;
 use parking_lot::Mutex;
 
-/// A bound on bytes a second, shared by whoever asks.
+/// A rate limit that several streams share.
 pub struct Pace {
-    /// 0: none.
-    bytes_per_second: u64,
-    /// When what was let through so far may have gone.
-    due: Mutex<Option<Instant>>,
+    limiter: Mutex<RateLimiter>,
+    created: Instant,
     streams: AtomicU64,
 }
 
 impl Pace {
-    /// Lets so many bytes a second through; any number with 0.
+    /// Creates a limit of `bytes_per_second`; 0 means unlimited.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second, due: Mutex::default(), streams: AtomicU64::new(0) }
+        let limiter = Mutex::new(RateLimiter::new(bytes_per_second));
+        Self { limiter, created: Instant::now(), streams: AtomicU64::new(0) }
     }
 
-    /// Counts a stream that begins, or goes on.
+    /// Counts a new or resumed stream.
     pub(crate) fn begins(&self) {
         self.streams.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many streams there were.
+    /// The number of streams so far.
     pub(crate) fn streams(&self) -> u64 {
         self.streams.load(Ordering::Relaxed)
     }
 
-    /// How long whoever has `bytes` must wait before it sends them. What was not used is not saved up.
+    /// Reserves `bytes` and returns how long to wait before sending them. Unused capacity does not accumulate.
     #[must_use]
     pub fn wait(&self, bytes: u64, now: Instant) -> Duration {
-        if self.bytes_per_second == 0 {
-            return Duration::ZERO;
-        }
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
-        let takes = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        let mut due = self.due.lock();
-        let from = due.map_or(now, |due| due.max(now));
-        *due = Some(from + takes);
-        from - now
+        self.limiter.lock().reserve(bytes, now.saturating_duration_since(self.created))
     }
 }
 
@@ -57,8 +49,8 @@ mod tests {
         let now = Instant::now();
         let seconds = Duration::from_secs;
         assert_eq!(pace.wait(2_000, now), seconds(0));
-        assert_eq!(pace.wait(1_000, now), seconds(2), "behind the first");
-        assert_eq!(pace.wait(1_000, now + seconds(1)), seconds(2), "behind both");
+        assert_eq!(pace.wait(1_000, now), seconds(2), "after the first");
+        assert_eq!(pace.wait(1_000, now + seconds(1)), seconds(2), "after both");
         assert_eq!(pace.wait(1_000, now + seconds(100)), seconds(0));
         assert_eq!(pace.wait(1_000, now + seconds(100)), seconds(1), "the pause before was not saved up");
         assert_eq!(Pace::new(0).wait(u64::MAX, now), seconds(0));

@@ -1,7 +1,6 @@
-//! A node as the source of another's seeding: read by a thread for blocking work, as fast as the receiver takes it and the
-//! node's own limit lets it.
+//! Serves a seed stream. A blocking thread reads it, as fast as the receiver and the rate limit allow.
 //!
-//! Memory: a chunk being read, one that waits, and the transport's window, for each receiver.
+//! Each receiver costs the memory of two chunks plus the transport's window.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,21 +16,21 @@ use tonic::Status;
 use super::pace::Pace;
 use super::wire::{resume_from_wire, to_wire};
 use crate::raft::core::Core;
-use crate::types::convert::plain_log_id_from_wire;
+use crate::types::plain_log_id_from_wire;
 
 /// The default size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Chunks that wait between the disk and the network.
+/// The number of chunks buffered between the disk and the network.
 const CHUNKS_WAITING: usize = 1;
-/// A source that is behind what it is asked for waits so long until it has applied it.
-const BEHIND_LIMIT: Duration = Duration::from_secs(2);
-/// A source that waits for its turn looks so often whether its receiver is still there.
-const LOOK: Duration = Duration::from_millis(200);
+/// How long a lagging source waits to apply the requested entry.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
+/// How often a throttled source checks that its receiver is still connected.
+const POLL: Duration = Duration::from_millis(200);
 
-/// The stream for a request.
+/// Starts the stream for a request.
 ///
 /// # Errors
-/// When this node is not far enough, and does not become so in a moment.
+/// If this node does not apply the required entry in time.
 pub(crate) async fn stream(
     engine: Engine,
     core: &Core,
@@ -49,7 +48,7 @@ pub(crate) async fn stream(
         let pumped = begin(&engine, hold_bytes, &request).and_then(|source| pump(source, &pace, &request, &sender));
         if let Err(error) = pumped {
             tracing::warn!(%error, "seeding another node ended");
-            // The receiver may be gone; then there is nobody to tell.
+            // The receiver may have disconnected.
             let _ = sender.blocking_send(Err(error));
         }
     });
@@ -58,12 +57,12 @@ pub(crate) async fn stream(
 
 /// Waits until this node has applied an entry.
 async fn reach(core: &Core, needed: LogId) -> Result<(), Status> {
-    core.wait_applied(needed, BEHIND_LIMIT).await.map_err(|error| {
+    core.wait_applied_within(needed, CATCH_UP_LIMIT).await.map_err(|error| {
         Status::unavailable(format!("this node has not applied {needed}, which the seeding needs: {error}"))
     })
 }
 
-/// What the receiver is told.
+/// Converts an error for the receiver.
 fn refusal(error: &SeedError) -> Status {
     match error {
         SeedError::CannotResume(why) => Status::out_of_range(why.clone()),
@@ -76,7 +75,8 @@ fn begin(engine: &Engine, hold_bytes: u64, request: &wire::SeedRequest) -> Resul
         return Ok(engine.seed_source(hold_bytes).map_err(|error| refusal(&error))?.frames_beside());
     };
     let resume = resume_from_wire(engine, resume).map_err(Status::invalid_argument)?;
-    // Its pages must not be older than those that were copied. What it has applied is new enough, or it refuses.
+    // The remaining pages must not be older than those already copied. Checkpoint if that helps; otherwise the engine
+    // rejects the request.
     let old = engine.checkpointed().log_id < resume.checkpoint.log_id;
     if old && resume.next_page.0 < resume.page_count && engine.applied().log_id >= resume.checkpoint.log_id {
         engine.checkpoint().map_err(|error| Status::internal(error.to_string()))?;
@@ -93,20 +93,20 @@ fn pump(
 ) -> Result<(), Status> {
     let chunk_bytes = match request.chunk_bytes as usize {
         0 => CHUNK_BYTES,
-        wished => wished.clamp(64 << 10, 4 << 20),
+        preferred => preferred.clamp(64 << 10, 4 << 20),
     };
     pace.begins();
     while let Some(chunk) = source.next(chunk_bytes).map_err(|error| refusal(&error))? {
         let until = Instant::now() + pace.wait(chunk.carried_bytes(), Instant::now());
         loop {
             if sender.is_closed() {
-                return Ok(()); // the pin goes with `source`
+                return Ok(()); // dropping `source` releases the pin
             }
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 break;
             }
-            std::thread::sleep(left.min(LOOK));
+            std::thread::sleep(left.min(POLL));
         }
         if sender.blocking_send(Ok(to_wire(chunk))).is_err() {
             return Ok(());

@@ -1,8 +1,8 @@
-//! The one seeding of this node: it runs, or what it received waits for whoever goes on with it.
+//! The state of this node's seeding. At most one runs at a time.
 //!
-//! One runs at a time. What it leaves behind when nobody waits for it any more (its leader has gone, or all sources have)
-//! is kept for the next one, for [`NodeConfig::seed_keep`](crate::options::NodeConfig); then it goes, with the space
-//! that it takes. When the node ends, it goes at once, and nothing is kept any more: what is left of it holds the directory.
+//! If a seeding loses its leader or all its sources, its data is kept for
+//! [`NodeConfig::seed_keep`](crate::options::NodeConfig), so that the next one can resume. Shutdown drops the data at
+//! once, because it keeps the directory locked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::filling::Filling;
 use super::order::SeedFrom;
 
-/// The seeding of this node, if one runs, and what one left behind.
+/// The progress of the running seeding, and the data of an interrupted one.
 #[derive(Default)]
 pub struct Seeding {
     running: AtomicBool,
@@ -25,10 +25,10 @@ pub struct Seeding {
     resumed: AtomicU64,
     source: Mutex<Option<String>>,
     kept: Mutex<Kept>,
-    wished: watch::Sender<SeedFrom>,
+    preferred: watch::Sender<SeedFrom>,
     /// The raft ids of sources that failed.
-    doubted: Mutex<BTreeSet<u64>>,
-    /// Instructions in a row that brought nothing, because a source could not go on.
+    failed_sources: Mutex<BTreeSet<u64>>,
+    /// The number of consecutive instructions that made no progress because a source could not resume.
     refused: AtomicU64,
     on_installed: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
 }
@@ -36,16 +36,16 @@ pub struct Seeding {
 #[derive(Default)]
 struct Kept {
     filling: Option<Filling>,
-    /// How often something was kept or taken: what is to be dropped after a while may have been taken and kept anew.
+    /// Incremented on every keep and take, so that an outdated expiry timer drops nothing.
     count: u64,
     ended: bool,
 }
 
-/// Held by the one seeding that runs.
+/// The exclusive right to run a seeding.
 pub(crate) struct Running(Arc<Seeding>);
 
 impl Running {
-    /// `None` while another one runs.
+    /// Returns `None` while another seeding runs.
     pub(crate) fn begin(seeding: &Arc<Seeding>) -> Option<Self> {
         let free = !seeding.running.swap(true, Ordering::AcqRel);
         free.then(|| {
@@ -55,39 +55,38 @@ impl Running {
         })
     }
 
-    /// Notes whom it is filled from.
+    /// Records the current source.
     pub(crate) fn from(&self, source: &str) {
         *self.0.source.lock() = Some(source.to_owned());
     }
 
-    /// Notes that pages are received from the beginning on.
+    /// Counts a stream that starts from the first page.
     pub(crate) fn begins(&self) {
         self.0.begun.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes that a stream goes on where another one ended.
+    /// Counts a resumed stream.
     pub(crate) fn resumes(&self) {
         self.0.resumed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes how much was received, and how long the source's data file is, in bytes.
+    /// Records the bytes received and the size of the source's data file.
     pub(crate) fn received(&self, bytes: u64, total: u64) {
         self.0.received.store(bytes, Ordering::Relaxed);
         self.0.total.store(total, Ordering::Relaxed);
     }
 
-    /// A source failed: it is asked last from now on.
-    pub(crate) fn doubt(&self, source: u64) {
-        self.0.doubted.lock().insert(source);
+    /// Marks a source as failed, so that it is tried last.
+    pub(crate) fn mark_failed(&self, source: u64) {
+        self.0.failed_sources.lock().insert(source);
     }
 
     /// Whether a source failed before.
-    pub(crate) fn is_doubted(&self, source: u64) -> bool {
-        self.0.doubted.lock().contains(&source)
+    pub(crate) fn has_failed(&self, source: u64) -> bool {
+        self.0.failed_sources.lock().contains(&source)
     }
 
-    /// Notes that an instruction brought something, or nothing because a source could not go on. Returns how often in a row
-    /// the latter was so.
+    /// Counts another failure to resume if `again` is set, and resets the count otherwise. Returns the count.
     pub(crate) fn refused(&self, again: bool) -> u64 {
         if again {
             return self.0.refused.fetch_add(1, Ordering::Relaxed) + 1;
@@ -96,14 +95,14 @@ impl Running {
         0
     }
 
-    /// Takes what an earlier one left.
+    /// Takes the data of an interrupted seeding.
     pub(crate) fn take_kept(&self) -> Option<Filling> {
         let mut kept = self.0.kept.lock();
         kept.count += 1;
         kept.filling.take()
     }
 
-    /// Leaves something for a later one.
+    /// Keeps the data for a later seeding, and drops it after `keep`.
     pub(crate) fn keep(&self, filling: Filling, keep: Duration) {
         let count = {
             let mut kept = self.0.kept.lock();
@@ -123,8 +122,8 @@ impl Running {
                 if kept.count == count { kept.filling.take() } else { None }
             };
             if dropped.is_some() {
-                tracing::info!("nobody has gone on with a seeding: what was received goes");
-                // It removes files.
+                tracing::info!("an interrupted seeding was not resumed; dropping its data");
+                // Dropping deletes files, so it may block.
                 drop(tokio::task::spawn_blocking(move || drop(dropped)).await);
             }
         });
@@ -139,52 +138,52 @@ impl Drop for Running {
 }
 
 impl Seeding {
-    /// The bytes received by the running seeding, and how long the source's data file is; 0 before that is known.
+    /// The bytes that the running seeding has received, and the size of the source's data file (0 until known).
     #[must_use]
     pub fn progress(&self) -> Option<(u64, u64)> {
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
         self.running.load(Ordering::Acquire).then(|| (read(&self.received), read(&self.total)))
     }
 
-    /// Whom this node is being filled from.
+    /// The name of the current source.
     #[must_use]
     pub fn source(&self) -> Option<String> {
         self.source.lock().clone()
     }
 
-    /// How many seedings were begun, from the first page on.
+    /// The number of seedings that started from the first page.
     #[must_use]
     pub fn begun(&self) -> u64 {
         self.begun.load(Ordering::Relaxed)
     }
 
-    /// How often one went on where it had been cut.
+    /// The number of resumed streams.
     #[must_use]
     pub fn resumed(&self) -> u64 {
         self.resumed.load(Ordering::Relaxed)
     }
 
-    /// What the operator wishes this node to be seeded from, and each change of it.
-    pub(crate) fn wished(&self) -> watch::Receiver<SeedFrom> {
-        self.wished.subscribe()
+    /// Subscribes to the preferred source.
+    pub(crate) fn preferred(&self) -> watch::Receiver<SeedFrom> {
+        self.preferred.subscribe()
     }
 
-    /// Takes a wish. It holds until the node is seeded: then `on_installed` is called, and there is none any more.
-    pub(crate) fn wish(&self, from: SeedFrom, on_installed: Box<dyn Fn() + Send + Sync>) {
+    /// Sets the preferred source until the node is seeded. Then `on_installed` is called.
+    pub(crate) fn prefer(&self, from: SeedFrom, on_installed: Box<dyn Fn() + Send + Sync>) {
         *self.on_installed.lock() = Some(on_installed);
-        self.wished.send_replace(from);
+        self.preferred.send_replace(from);
     }
 
-    /// A seeding was switched in.
+    /// Resets the state after a generation was installed.
     pub(crate) fn installed(&self) {
-        self.wished.send_replace(SeedFrom::Any);
-        self.doubted.lock().clear();
+        self.preferred.send_replace(SeedFrom::Any);
+        self.failed_sources.lock().clear();
         if let Some(on_installed) = self.on_installed.lock().take() {
             on_installed();
         }
     }
 
-    /// Keeps nothing from now on. Returns what was kept, to be dropped where that may block.
+    /// Stops keeping data. Returns any kept data, which the caller must drop on a blocking thread.
     #[must_use]
     pub(crate) fn end(&self) -> Option<Filling> {
         let mut kept = self.kept.lock();

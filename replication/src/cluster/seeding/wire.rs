@@ -1,4 +1,4 @@
-//! Pieces of the stream, and where it goes on, as messages. What comes is read as whatever bytes came.
+//! Converts seed chunks and resume positions to and from gRPC messages. Received messages are untrusted.
 
 use calamus_engine::Engine;
 use calamus_engine::ids::{PageNumber, TxnId};
@@ -6,11 +6,10 @@ use calamus_engine::seed::{SeedChunk, SeedManifest, SeedResume};
 use calamus_proto::raft::v1 as wire;
 
 use super::SeedingError;
-use crate::types::convert::{
+use crate::types::{
     frame_from_wire, frame_to_wire, plain_log_id_from_wire as log_id_from_wire, plain_log_id_to_wire as log_id_to_wire,
 };
 
-/// A piece for the wire.
 pub(super) fn to_wire(chunk: SeedChunk) -> wire::SeedChunk {
     use wire::seed_chunk::Kind;
     let kind = match chunk {
@@ -31,11 +30,10 @@ pub(super) fn to_wire(chunk: SeedChunk) -> wire::SeedChunk {
     wire::SeedChunk { kind: Some(kind) }
 }
 
-/// A piece from the wire.
 pub(crate) fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingError> {
     use wire::seed_chunk::Kind;
     let unusable = |what: String| SeedingError::Unusable(what);
-    Ok(match chunk.kind.ok_or_else(|| unusable("a chunk of no kind".to_owned()))? {
+    Ok(match chunk.kind.ok_or_else(|| unusable("the chunk has no kind".to_owned()))? {
         Kind::Manifest(manifest) => SeedChunk::Manifest(manifest.manifest),
         Kind::Pages(pages) => SeedChunk::Pages {
             first: PageNumber(pages.first),
@@ -55,7 +53,7 @@ pub(crate) fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingErro
     })
 }
 
-/// Where a stream to `engine` goes on, for the wire.
+/// Encodes the position at which a stream to `engine` resumes.
 pub(crate) fn resume_to_wire(engine: &Engine, resume: &SeedResume) -> wire::SeedResume {
     let (page_count, checkpoint) = (resume.page_count, resume.checkpoint.clone());
     let manifest = SeedManifest { database_id: engine.database_id(), page_count, checkpoint };
@@ -69,10 +67,10 @@ pub(crate) fn resume_to_wire(engine: &Engine, resume: &SeedResume) -> wire::Seed
     }
 }
 
-/// Where a stream of `engine` goes on, from the wire.
+/// Decodes the position at which a stream from `engine` resumes.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the manifest is malformed or belongs to another database.
 pub(super) fn resume_from_wire(engine: &Engine, resume: &wire::SeedResume) -> Result<SeedResume, String> {
     let manifest = SeedManifest::decode(&resume.manifest).map_err(|error| error.to_string())?;
     if manifest.database_id != engine.database_id() {

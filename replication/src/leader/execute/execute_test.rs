@@ -13,26 +13,25 @@ use calamus_proto::v1::{
 };
 use prost::Message;
 
-use super::operations::{ENTRY_OVERHEAD_BYTES, RESULT_BYTES};
 use super::validate::Limits;
-use super::{Executed, RunError, run};
+use super::{ENTRY_OVERHEAD_BYTES, Executed, RESULT_BYTES, RunError, run};
 use crate::error::{Outcome, TxnError, reason};
 use crate::leader::merger::test_consensus::TestConsensus;
 use crate::test_requests::{add, bytes, delete, exists, get, guard, op, put, scan, txn, version};
 
 /// A batch on an empty database.
-struct Rig {
+struct BatchRig {
     _consensus: Arc<TestConsensus>,
     batch: Batch,
 }
 
-impl Rig {
+impl BatchRig {
     fn new() -> Self {
         Self::of(TestConsensus::new())
     }
 
-    /// One whose journal has room for the largest record.
-    fn roomy() -> Self {
+    /// A rig whose journal segments fit the largest record.
+    fn with_large_segments() -> Self {
         Self::of(TestConsensus::with_segments(32 << 20))
     }
 
@@ -66,7 +65,7 @@ impl Rig {
     fn fails(&mut self, operations: Vec<Operation>) -> TxnError {
         let before = (self.contents(), self.batch.txns());
         let error = self.run(&txn(operations)).unwrap_err();
-        assert_eq!((self.contents(), self.batch.txns()), before, "a failing transaction leaves nothing behind");
+        assert_eq!((self.contents(), self.batch.txns()), before, "a failed transaction changes nothing");
         assert_eq!(error.outcome, Outcome::NotCommitted);
         assert!(error.message.ends_with("nothing was changed"), "{error}");
         error
@@ -120,8 +119,8 @@ fn raw_put(tree: &str, key: &[u8]) -> Operation {
 }
 
 #[test]
-fn put_get_and_delete_see_what_came_before_them() {
-    let mut rig = Rig::new();
+fn put_get_and_delete_see_earlier_operations() {
+    let mut rig = BatchRig::new();
     let results = rig.ok(vec![put("t", "k", "1"), put("t", "k", "2"), get("t", "k"), get("t", "none")]);
     assert_eq!((previous(&results[0]), previous(&results[1])), (0, 1));
     assert_eq!((value(&results[2]), value(&results[3])), (Some((&b"2"[..], 1)), None));
@@ -133,7 +132,7 @@ fn put_get_and_delete_see_what_came_before_them() {
 
 #[test]
 fn a_transaction_without_effect_takes_no_txn_id() {
-    let mut rig = Rig::new();
+    let mut rig = BatchRig::new();
     rig.ok(vec![put("t", "k", "1")]);
     rig.ok(vec![get("t", "k"), delete("t", "none"), op(Kind::CreateTree(CreateTree { tree: "t".to_owned() }))]);
     rig.run(&TxnRequest { guards: vec![exists("t", "k", false)], ..txn(vec![put("t", "k", "2")]) }).unwrap();
@@ -142,7 +141,7 @@ fn a_transaction_without_effect_takes_no_txn_id() {
 
 #[test]
 fn scans_walk_ranges_both_ways_up_to_a_limit() {
-    let mut rig = Rig::new();
+    let mut rig = BatchRig::new();
     rig.ok(["a", "ab", "b", "ba", "c"].map(|key| put("t", key, key)).to_vec());
     let range = |start: &str, end: &str| Some(Range { start: bytes(start), end: bytes(end), prefix: Bytes::new() });
     let prefix = |prefix: &str| Some(Range { prefix: bytes(prefix), ..Range::default() });
@@ -174,7 +173,7 @@ fn scans_walk_ranges_both_ways_up_to_a_limit() {
 
 #[test]
 fn delete_range_deletes_what_a_scan_of_it_shows() {
-    let mut rig = Rig::new();
+    let mut rig = BatchRig::new();
     rig.ok(["a", "ab", "b", "ba", "c"].map(|key| put("t", key, key)).to_vec());
     let deletes = |range: Option<Range>| op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range }));
     let deleted = |result: &ResultKind| {
@@ -190,8 +189,8 @@ fn delete_range_deletes_what_a_scan_of_it_shows() {
 }
 
 #[test]
-fn add_counts_and_refuses_what_is_no_integer() {
-    let mut rig = Rig::new();
+fn add_counts_and_rejects_non_integers() {
+    let mut rig = BatchRig::new();
     let sums: Vec<i64> = rig
         .ok(vec![add("t", "n", 5), add("t", "n", -7), add("t", "n", i64::MAX)])
         .iter()
@@ -213,8 +212,8 @@ fn add_counts_and_refuses_what_is_no_integer() {
 
 #[test]
 fn put_next_takes_the_number_after_the_highest() {
-    let mut rig = Rig::new();
-    let number = |rig: &mut Rig, prefix: &[u8]| {
+    let mut rig = BatchRig::new();
+    let number = |rig: &mut BatchRig, prefix: &[u8]| {
         let results = rig.ok(vec![put_next(prefix, "v")]);
         let ResultKind::PutNext(put) = &results[0] else { panic!("not a put under the next number: {results:?}") };
         assert_eq!(put.key, [prefix, &put.number.to_be_bytes()[..]].concat());
@@ -234,8 +233,8 @@ fn put_next_takes_the_number_after_the_highest() {
 }
 
 #[test]
-fn trees_are_made_dropped_and_renamed() {
-    let mut rig = Rig::new();
+fn trees_are_created_dropped_and_renamed() {
+    let mut rig = BatchRig::new();
     let create = |tree: &str| op(Kind::CreateTree(CreateTree { tree: tree.to_owned() }));
     let drop = |tree: &str| op(Kind::DropTree(DropTree { tree: tree.to_owned() }));
     let rename =
@@ -245,7 +244,7 @@ fn trees_are_made_dropped_and_renamed() {
         .iter()
         .map(|result| match result {
             ResultKind::Tree(tree) => tree.changed,
-            other => panic!("not of a tree: {other:?}"),
+            other => panic!("not a tree result: {other:?}"),
         })
         .collect();
     assert_eq!(changed, [true, false, true, false, true, true, true]);
@@ -259,7 +258,7 @@ fn trees_are_made_dropped_and_renamed() {
 
 #[test]
 fn an_unknown_tree_is_named() {
-    let mut rig = Rig::new();
+    let mut rig = BatchRig::new();
     let must_exist =
         op(Kind::Put(Put { tree: "nowhere".to_owned(), key: bytes("k"), value: bytes("v"), tree_must_exist: true }));
     let range = op(Kind::DeleteRange(DeleteRange { tree: "nowhere".to_owned(), range: None }));
@@ -272,7 +271,7 @@ fn an_unknown_tree_is_named() {
 
 #[test]
 fn guards_hold_or_not() {
-    let mut rig = Rig::new();
+    let mut rig = BatchRig::new();
     rig.ok(vec![put("t", "other", "1")]);
     let big = "x".repeat(100_000);
     rig.ok(vec![put("t", "k", "value"), put("t", "big", &big)]);
@@ -310,8 +309,8 @@ fn guards_hold_or_not() {
 }
 
 #[test]
-fn all_guards_must_hold_else_the_others_run() {
-    let mut rig = Rig::new();
+fn otherwise_runs_unless_all_guards_hold() {
+    let mut rig = BatchRig::new();
     let request = TxnRequest {
         guards: vec![exists("t", "a", false), exists("t", "b", true)],
         operations: vec![put("t", "a", "1")],
@@ -326,14 +325,14 @@ fn all_guards_must_hold_else_the_others_run() {
 }
 
 #[test]
-fn what_reads_return_is_bounded() {
-    let mut rig = Rig::roomy();
+fn read_results_are_bounded() {
+    let mut rig = BatchRig::with_large_segments();
     rig.ok(vec![put("t", "big", &"x".repeat(8 << 20))]);
     assert!(rig.run(&txn(vec![get("t", "big")])).is_ok());
     assert_eq!(rig.fails(vec![get("t", "big"), get("t", "big")]).reason, reason::RESULT_TOO_LARGE);
 }
 
-/// The answer as it would be sent.
+/// The encoded size of the response.
 fn encoded_bytes(results: Vec<OperationResult>) -> usize {
     let (outcome, txn_id, timeline) = (i32::MAX, u64::MAX, u64::MAX);
     TxnResponse { outcome, guards_held: true, txn_id, results, timeline, results_dropped: true }.encoded_len()
@@ -369,7 +368,7 @@ fn no_result_takes_more_than_is_counted() {
 
 #[test]
 fn the_largest_answer_fits_a_message() {
-    let mut rig = Rig::roomy();
+    let mut rig = BatchRig::with_large_segments();
     rig.ok(vec![put("t", "big", &"x".repeat(8 << 20))]);
     let mut rig = rig.next_batch();
     let next = || put_next(&[b'p'; 2040], "");
@@ -383,8 +382,8 @@ fn the_largest_answer_fits_a_message() {
     assert_eq!(rig.fails(with(fitting + 1)).reason, reason::RESULT_TOO_LARGE);
 }
 
-/// Runs operations and takes them back.
-fn run_alone(rig: &mut Rig, operations: &[Operation]) -> Result<Executed, RunError> {
+/// Runs operations and rolls them back.
+fn run_alone(rig: &mut BatchRig, operations: &[Operation]) -> Result<Executed, RunError> {
     let executed = run(&mut rig.batch, &txn(operations.to_vec()), &Limits::default());
     if executed.is_ok() {
         rig.batch.rollback_txn();
@@ -393,14 +392,14 @@ fn run_alone(rig: &mut Rig, operations: &[Operation]) -> Result<Executed, RunErr
 }
 
 #[test]
-fn put_next_passes_over_so_many_keys_and_no_more() {
-    let mut rig = Rig::new();
+fn put_next_skips_a_bounded_number_of_keys() {
+    let mut rig = BatchRig::new();
     let foreign = |count: u32| -> Vec<Operation> {
         (0..count).map(|number| raw_put("n", &[&b"p"[..], &number.to_be_bytes(), &[0xff; 9]].concat())).collect()
     };
     rig.ok(vec![put_next(b"p", "")]);
     rig.ok(foreign(10_000));
-    // The numbered key stands among them: all but the lowest are passed over.
+    // The numbered key sorts among them, so all but the lowest are skipped.
     rig.ok(vec![put_next(b"p", "")]);
     let error = rig.fails(vec![put_next(b"p", ""), put_next(b"p", "")]);
     assert_eq!(error.reason, reason::BAD_OPERATION);

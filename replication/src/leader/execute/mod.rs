@@ -1,27 +1,16 @@
-//! Executing one transaction on a batch: guards, then operations. Knows nothing of consensus, time or clients.
+//! Executes one transaction on a batch: first its guards, then its operations.
 //!
 //! - Guards and operations see the newest staged state and the transaction's own earlier writes.
-//! - A transaction that fails is rolled back alone; the batch goes on as if it had not been there.
-//! - Nothing here decides to commit: [`run`] leaves a transaction that succeeded open, so that the merger can still
-//!   take it back when it makes the record too large.
+//! - A failed transaction is rolled back without affecting the rest of the batch.
+//! - [`run`] leaves a successful transaction open, so that the merger can still roll it back, for example if the record
+//!   becomes too large.
 //!
-//! | file | concern |
-//! | --- | --- |
-//! | `validate` | what can be refused without looking at a tree |
-//! | `range` | ranges of keys as bounds |
-//! | `guards` | conditions |
-//! | `operations` | reads and writes |
-//! | `fault`, `text` | what errors say |
-
-use calamus_engine::txn::Batch;
-use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{Operation, OperationResult, TxnRequest};
-
-use crate::error::TxnError;
+//! For guards, a missing key has version 0 and equals no value. A missing tree has no keys.
+//!
+//! `put`, `add` and `put_next` create a missing tree, unless `tree_must_exist` is set. `create_tree` and `drop_tree`
+//! report whether they changed anything. All other operations fail on a missing tree.
 
 mod fault;
-mod guards;
-mod operations;
 pub mod range;
 pub mod text;
 pub mod validate;
@@ -31,17 +20,36 @@ mod execute_test;
 #[cfg(test)]
 mod validate_test;
 
+use bytes::Bytes;
+use calamus_engine::btree::{ReadError, Value};
+use calamus_engine::txn::Batch;
+use calamus_proto::v1::guard::Condition;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::operation_result::Kind as ResultKind;
+use calamus_proto::v1::version_compare::Operator;
+use calamus_proto::v1::{
+    Add, AddResult, Delete, DeleteRange, DeleteRangeResult, DeleteResult, Entry, GetOperation, GetResult, Guard,
+    Operation, OperationResult, Put, PutNext, PutNextResult, PutResult, RenameTree, ScanOperation, ScanResult,
+    TreeResult, TxnRequest, VersionCompare,
+};
+
+use self::fault::Fault;
+use self::range::KeyRange;
+use self::text::{key_text, kind_name};
+use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
+use crate::error::{TxnError, reason};
+
 pub(crate) use fault::{batch_fault, batch_run_error};
 pub use validate::{Limits, validate};
 
-/// What a transaction that ran returns, but for its txn id.
+/// The result of a transaction, without its txn id.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Executed {
-    /// Whether all guards held, and so `operations` ran, not `otherwise`.
+    /// Whether all guards held. If so, `operations` ran; if not, `otherwise` did.
     pub guards_held: bool,
-    /// One for each operation that ran, in order.
+    /// One result per executed operation, in order.
     pub results: Vec<OperationResult>,
-    /// How many bytes the results take at most.
+    /// An upper bound on the size of the results, in bytes.
     pub result_bytes: usize,
 }
 
@@ -51,7 +59,7 @@ pub fn steps(request: &TxnRequest) -> usize {
     request.guards.len() + request.operations.len() + request.otherwise.len()
 }
 
-/// Whether a transaction touches a few keys only, so that its execution takes no longer than its bytes let expect.
+/// Whether a transaction touches only a few keys, so that its size predicts its execution time.
 #[must_use]
 pub fn is_short(request: &TxnRequest) -> bool {
     const MOST: usize = 64;
@@ -61,17 +69,17 @@ pub fn is_short(request: &TxnRequest) -> bool {
     steps(request) <= MOST && request.operations.iter().chain(&request.otherwise).all(touches_one_key)
 }
 
-/// Why a transaction did not run. It is rolled back.
+/// Why a transaction was rolled back.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RunError {
-    /// It cannot, on the state that it met.
+    /// It failed on the current state.
     Failed(TxnError),
-    /// The batch has no room for all of it. In a batch of its own it may fit.
+    /// It does not fit in this batch, but may fit in a batch of its own.
     TooLarge(TxnError),
 }
 
 impl RunError {
-    /// What the client is told if it is not run again.
+    /// The error to return to the client if the transaction is not retried.
     #[must_use]
     pub fn into_error(self) -> TxnError {
         match self {
@@ -80,7 +88,7 @@ impl RunError {
     }
 }
 
-/// Begins a transaction on the batch and runs it. It is open afterwards if it succeeded, else rolled back.
+/// Begins a transaction on the batch and runs it. Leaves it open on success and rolls it back on failure.
 ///
 /// The request must have passed [`validate()`].
 ///
@@ -94,11 +102,323 @@ pub fn run(batch: &mut Batch, request: &TxnRequest, limits: &Limits) -> Result<E
     })
 }
 
-fn run_open(batch: &mut Batch, request: &TxnRequest, limits: &Limits) -> Result<Executed, fault::Fault> {
-    let guards_held = guards::all_hold(batch, &request.guards)?;
+fn run_open(batch: &mut Batch, request: &TxnRequest, limits: &Limits) -> Result<Executed, Fault> {
+    let guards_held = all_hold(batch, &request.guards)?;
     let (list, operations) =
         if guards_held { ("operation", &request.operations) } else { ("otherwise", &request.otherwise) };
-    let mut budget = operations::Budget::new(limits.result_bytes);
-    let results = operations::run_all(batch, list, operations, &mut budget)?;
+    let mut budget = ResultBudget::new(limits.result_bytes);
+    let results = run_all(batch, list, operations, &mut budget)?;
     Ok(Executed { guards_held, results, result_bytes: budget.taken() })
+}
+
+/// Whether all guards hold.
+fn all_hold(batch: &Batch, guards: &[Guard]) -> Result<bool, Fault> {
+    for (at, guard) in guards.iter().enumerate() {
+        if !holds(batch, guard).map_err(|fault| fault.at_guard(at))? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn holds(batch: &Batch, guard: &Guard) -> Result<bool, Fault> {
+    let entry = batch.get(&guard.tree, &guard.key)?;
+    match guard.condition.as_ref().expect("validated") {
+        Condition::Exists(exists) => Ok(entry.is_some() == *exists),
+        Condition::Version(compare) => Ok(version_holds(entry.map_or(0, |entry| entry.version.0), *compare)),
+        Condition::ValueEquals(expected) => match entry {
+            None => Ok(false),
+            Some(entry) => Ok(equals(&entry.value, expected)?),
+        },
+    }
+}
+
+fn version_holds(version: u64, compare: VersionCompare) -> bool {
+    match Operator::try_from(compare.operator).expect("validated") {
+        Operator::Unspecified => unreachable!("validated"),
+        Operator::Equal => version == compare.version,
+        Operator::NotEqual => version != compare.version,
+        Operator::Less => version < compare.version,
+        Operator::Greater => version > compare.version,
+    }
+}
+
+/// Compares a stored value without copying it.
+fn equals(value: &Value<'_>, expected: &[u8]) -> Result<bool, ReadError> {
+    if value.len() != expected.len() {
+        return Ok(false);
+    }
+    let mut rest = expected;
+    for chunk in value.chunks() {
+        let chunk = chunk?;
+        let (head, tail) = rest.split_at(chunk.len());
+        if *chunk != *head {
+            return Ok(false);
+        }
+        rest = tail;
+    }
+    Ok(true)
+}
+
+/// The maximum encoding overhead of a result, in bytes.
+const RESULT_BYTES: usize = 16;
+/// The maximum encoding overhead of an entry or key in a result, in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+/// The maximum number of keys that the `put_next` operations of a transaction may skip.
+const MAX_PASSED_OVER: usize = 10_000;
+
+/// Bounds the response size and the skipped keys of a transaction.
+///
+/// The response must fit in one message, or a committed transaction could never be reported. Every result is therefore
+/// counted during execution, including the results of writes.
+struct ResultBudget {
+    /// The remaining response size, in bytes.
+    left: usize,
+    limit: usize,
+    passed_over: usize,
+}
+
+impl ResultBudget {
+    fn new(limit: usize) -> Self {
+        Self { left: limit, limit, passed_over: 0 }
+    }
+
+    fn taken(&self) -> usize {
+        self.limit - self.left
+    }
+
+    /// Counts an entry or a key.
+    fn take_entry(&mut self, bytes: usize) -> Result<(), Fault> {
+        self.take(bytes + ENTRY_OVERHEAD_BYTES)
+    }
+
+    fn take(&mut self, bytes: usize) -> Result<(), Fault> {
+        self.left = self.left.checked_sub(bytes).ok_or_else(|| {
+            let text = format!("the transaction's results take more than {} bytes; read less, or split it", self.limit);
+            Fault::new(reason::RESULT_TOO_LARGE, text)
+        })?;
+        Ok(())
+    }
+
+    /// Counts a key that `put_next` skips.
+    fn pass_over(&mut self, prefix: &[u8]) -> Result<(), Fault> {
+        self.passed_over += 1;
+        if self.passed_over <= MAX_PASSED_OVER {
+            return Ok(());
+        }
+        let text = format!(
+            "more than {MAX_PASSED_OVER} keys with the prefix {} are shorter or longer than a numbered one, and sort \
+             between its numbers; number under a prefix that nothing else uses",
+            key_text(prefix)
+        );
+        Err(Fault::new(reason::BAD_OPERATION, text))
+    }
+}
+
+/// Runs a list of operations. `list` names it in errors.
+///
+/// In a shared batch, the transaction is aborted as soon as the record might overflow, and is retried in the next
+/// batch. As the first transaction of a batch, only memory limits it, and sealing checks the real record size.
+fn run_all(
+    batch: &mut Batch,
+    list: &str,
+    operations: &[Operation],
+    budget: &mut ResultBudget,
+) -> Result<Vec<OperationResult>, Fault> {
+    let alone = batch.is_empty();
+    let mut results = Vec::with_capacity(operations.len());
+    for (at, operation) in operations.iter().enumerate() {
+        let kind = budget
+            .take(RESULT_BYTES)
+            .and_then(|()| run_operation(batch, operation, budget))
+            .map_err(|fault| fault.at_operation(list, at, kind_name(operation)))?;
+        if !alone {
+            batch.check_record_bound()?;
+        }
+        results.push(OperationResult { kind: Some(kind) });
+    }
+    Ok(results)
+}
+
+fn run_operation(batch: &mut Batch, operation: &Operation, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+    match operation.kind.as_ref().expect("validated") {
+        Kind::Put(operation) => put(batch, operation),
+        Kind::Delete(operation) => delete(batch, operation),
+        Kind::DeleteRange(operation) => delete_range(batch, operation),
+        Kind::Get(operation) => get(batch, operation, budget),
+        Kind::Scan(operation) => scan(batch, operation, budget),
+        Kind::Add(operation) => add(batch, operation),
+        Kind::PutNext(operation) => put_next(batch, operation, budget),
+        Kind::CreateTree(operation) => Ok(tree_result(batch.create_tree(&operation.tree)?)),
+        Kind::DropTree(operation) => Ok(tree_result(batch.drop_tree(&operation.tree)?)),
+        Kind::RenameTree(operation) => rename_tree(batch, operation),
+        Kind::Session(_) => {
+            let text = "a session operation must be the only operation in its transaction";
+            Err(Fault::new(reason::BAD_OPERATION, text))
+        }
+    }
+}
+
+fn tree_result(changed: bool) -> ResultKind {
+    ResultKind::Tree(TreeResult { changed })
+}
+
+fn no_such_tree(tree: &str) -> Fault {
+    Fault::new(reason::NO_SUCH_TREE, format!("there is no tree named {tree:?}; create it, or put something into it"))
+}
+
+fn need_tree(batch: &Batch, tree: &str) -> Result<(), Fault> {
+    if batch.tree_exists(tree)? { Ok(()) } else { Err(no_such_tree(tree)) }
+}
+
+fn put(batch: &mut Batch, put: &Put) -> Result<ResultKind, Fault> {
+    if put.tree_must_exist {
+        need_tree(batch, &put.tree)?;
+    } else {
+        batch.create_tree(&put.tree)?;
+    }
+    let previous = batch.put(&put.tree, &put.key, &put.value)?;
+    Ok(ResultKind::Put(PutResult { previous_version: previous.map_or(0, |version| version.0) }))
+}
+
+fn delete(batch: &mut Batch, delete: &Delete) -> Result<ResultKind, Fault> {
+    need_tree(batch, &delete.tree)?;
+    let previous = batch.delete(&delete.tree, &delete.key)?;
+    Ok(ResultKind::Delete(DeleteResult { previous_version: previous.map_or(0, |version| version.0) }))
+}
+
+fn delete_range(batch: &mut Batch, delete: &DeleteRange) -> Result<ResultKind, Fault> {
+    need_tree(batch, &delete.tree)?;
+    let range = KeyRange::from_message(delete.range.as_ref()).expect("validated");
+    if range.is_empty() {
+        return Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted: 0 }));
+    }
+    let (start, end) = range.bounds();
+    let deleted = batch.delete_range(&delete.tree, start, end)?;
+    Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted }))
+}
+
+fn to_bytes(value: &Value<'_>) -> Result<Bytes, Fault> {
+    Ok(value.to_vec()?.into())
+}
+
+fn get(batch: &Batch, get: &GetOperation, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+    let Some(entry) = batch.get(&get.tree, &get.key)? else {
+        need_tree(batch, &get.tree)?;
+        return Ok(ResultKind::Get(GetResult { entry: None }));
+    };
+    budget.take_entry(get.key.len() + entry.value.len())?;
+    let value = to_bytes(&entry.value)?;
+    let entry = Entry { key: get.key.clone(), value, version: entry.version.0 };
+    Ok(ResultKind::Get(GetResult { entry: Some(entry) }))
+}
+
+fn scan(batch: &Batch, scan: &ScanOperation, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+    let range = KeyRange::from_message(scan.range.as_ref()).expect("validated");
+    let limit = if scan.limit == 0 { MAX_SCAN_ENTRIES } else { scan.limit } as usize;
+    let mut cursor = batch.cursor(&scan.tree)?.ok_or_else(|| no_such_tree(&scan.tree))?;
+    let mut entries = Vec::new();
+    let mut at_entry = match (scan.reverse, range.end()) {
+        (false, _) => cursor.seek(range.start())?,
+        (true, None) => cursor.last()?,
+        (true, Some(end)) => {
+            // The end is exclusive.
+            let found = cursor.seek_back(end)?;
+            if found && cursor.key() == end { cursor.previous()? } else { found }
+        }
+    };
+    let mut more = false;
+    while at_entry && range.contains(cursor.key()) {
+        if entries.len() == limit {
+            more = true;
+            break;
+        }
+        let value = cursor.value();
+        budget.take_entry(cursor.key().len() + value.len())?;
+        entries.push(Entry {
+            key: Bytes::copy_from_slice(cursor.key()),
+            value: to_bytes(&value)?,
+            version: cursor.version().0,
+        });
+        at_entry = if scan.reverse { cursor.previous() } else { cursor.next() }?;
+    }
+    Ok(ResultKind::Scan(ScanResult { entries, more }))
+}
+
+fn add(batch: &mut Batch, add: &Add) -> Result<ResultKind, Fault> {
+    batch.create_tree(&add.tree)?;
+    let current = match batch.get(&add.tree, &add.key)? {
+        None => 0,
+        Some(entry) => {
+            let bytes = if entry.value.len() == 8 { to_bytes(&entry.value)? } else { Bytes::new() };
+            let Some(bytes) = bytes.first_chunk::<8>() else {
+                let text = format!(
+                    "the value of {} has {} bytes and an integer has 8; add to integers only",
+                    key_text(&add.key),
+                    entry.value.len()
+                );
+                return Err(Fault::new(reason::NOT_AN_INTEGER, text));
+            };
+            i64::from_le_bytes(*bytes)
+        }
+    };
+    let Some(value) = current.checked_add(add.amount) else {
+        let text = format!(
+            "{current} plus {} at {} leaves the range of signed 64-bit integers; add less",
+            add.amount,
+            key_text(&add.key)
+        );
+        return Err(Fault::new(reason::OVERFLOW, text));
+    };
+    batch.put(&add.tree, &add.key, &value.to_le_bytes())?;
+    Ok(ResultKind::Add(AddResult { value }))
+}
+
+fn put_next(batch: &mut Batch, put: &PutNext, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+    budget.take_entry(put.prefix.len() + NUMBER_BYTES)?;
+    batch.create_tree(&put.tree)?;
+    let Some(number) = last_number(batch, put, budget)?.checked_add(1) else {
+        let text = format!("the numbers under the prefix {} are used up; take another", key_text(&put.prefix));
+        return Err(Fault::new(reason::OVERFLOW, text));
+    };
+    let key = numbered(&put.prefix, number);
+    batch.put(&put.tree, &key, &put.value)?;
+    Ok(ResultKind::PutNext(PutNextResult { key, number }))
+}
+
+fn numbered(prefix: &[u8], number: u64) -> Bytes {
+    let mut key = Vec::with_capacity(prefix.len() + NUMBER_BYTES);
+    key.extend_from_slice(prefix);
+    key.extend_from_slice(&number.to_be_bytes());
+    Bytes::from(key)
+}
+
+/// The highest number under the prefix, or 0. Keys of another length sort between the numbered keys and must be
+/// skipped, so the budget limits them. Longer keys are skipped one number at a time.
+fn last_number(batch: &Batch, put: &PutNext, budget: &mut ResultBudget) -> Result<u64, Fault> {
+    let length = put.prefix.len() + NUMBER_BYTES;
+    let Some(mut cursor) = batch.cursor(&put.tree)? else { return Ok(0) };
+    let mut found = cursor.seek_back(&numbered(&put.prefix, u64::MAX))?;
+    while found && cursor.key().starts_with(&put.prefix) {
+        let key = cursor.key();
+        if key.len() == length {
+            let digits = key[put.prefix.len()..].try_into().expect("8 bytes");
+            return Ok(u64::from_be_bytes(digits));
+        }
+        budget.pass_over(&put.prefix)?;
+        found = if key.len() > length {
+            let numbered = key[..length].to_vec();
+            cursor.seek_back(&numbered)?
+        } else {
+            cursor.previous()?
+        };
+    }
+    Ok(0)
+}
+
+fn rename_tree(batch: &mut Batch, rename: &RenameTree) -> Result<ResultKind, Fault> {
+    if batch.rename_tree(&rename.tree, &rename.new_name)? {
+        return Ok(tree_result(true));
+    }
+    Err(no_such_tree(&rename.tree))
 }

@@ -1,8 +1,7 @@
-//! Ranges of keys as clients name them, as bounds that the engine understands. Also of use for scans outside of
-//! transactions.
+//! Converts client key ranges to engine bounds, for transactions, scans and watches.
 //!
-//! A range is `start <= k < end`, an empty `end` meaning no upper bound; or all keys with a prefix, and then `start`
-//! and `end` must be empty. A range from a key to the same key is well formed and holds nothing.
+//! A range is either `start <= k < end`, where an empty `end` means no upper bound, or a prefix with empty `start` and
+//! `end`. A range with `start == end` is valid and empty.
 
 use std::ops::Bound;
 
@@ -19,7 +18,7 @@ pub struct KeyRange {
     end: Option<Bytes>,
 }
 
-/// Why a range is none: a stable word, and what is wrong.
+/// Why a range is invalid: a [`reason`] and a description.
 pub type RangeFault = (&'static str, String);
 
 impl KeyRange {
@@ -29,7 +28,7 @@ impl KeyRange {
         Self { start: Bytes::new(), end: None }
     }
 
-    /// The range that a message means; an absent one is all keys.
+    /// Validates a range message. A missing range means all keys.
     pub fn from_message(range: Option<&Range>) -> Result<Self, RangeFault> {
         let Some(range) = range else { return Ok(Self::all()) };
         for (what, bytes) in [("start", &range.start), ("end", &range.end), ("prefix", &range.prefix)] {
@@ -49,19 +48,19 @@ impl KeyRange {
             return Ok(Self { start: range.prefix.clone(), end: after_prefix(&range.prefix) });
         }
         if !range.end.is_empty() && range.start > range.end {
-            let text = "its start lies behind its end; swap them, and use the reverse flag to walk backwards";
+            let text = "its start is after its end; swap them, and use the reverse flag to walk backwards";
             return Err((reason::BAD_RANGE, text.to_owned()));
         }
         Ok(Self { start: range.start.clone(), end: (!range.end.is_empty()).then(|| range.end.clone()) })
     }
 
-    /// The first key that may lie in the range.
+    /// The inclusive lower bound.
     #[must_use]
     pub fn start(&self) -> &[u8] {
         &self.start
     }
 
-    /// The first key behind the range, if there is one.
+    /// The exclusive upper bound, if any.
     #[must_use]
     pub fn end(&self) -> Option<&[u8]> {
         self.end.as_deref()
@@ -74,14 +73,14 @@ impl KeyRange {
         (start, self.end().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
-    /// The parts of the range before `key` and from it on, as messages. `key` must be after the start.
+    /// Splits the range so that the second part starts at `key`, which must be greater than the start.
     #[must_use]
     pub fn split_at(&self, key: Bytes) -> (Range, Range) {
         let between = |start, end| Range { start, end, prefix: Bytes::new() };
         (between(self.start.clone(), key.clone()), between(key, self.end.clone().unwrap_or_default()))
     }
 
-    /// Whether no key lies in the range, whatever the tree.
+    /// Whether the range can contain no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
@@ -94,7 +93,7 @@ impl KeyRange {
     }
 }
 
-/// The first key behind all keys with this prefix; `None` if it is all `0xff`.
+/// The first key after all keys with this prefix; `None` if the prefix is all `0xff`.
 fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -124,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_range_is_refused() {
+    fn malformed_ranges_are_rejected() {
         let long: &'static [u8] = Vec::leak(vec![1; MAX_KEY_BYTES + 1]);
         for (bad, word) in [
             (range(b"b", b"a", b""), reason::BAD_RANGE),

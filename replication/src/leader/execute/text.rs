@@ -1,12 +1,12 @@
-//! How errors name keys and operations.
+//! Formats keys and operations for error messages.
 
 use calamus_proto::v1::Operation;
 use calamus_proto::v1::operation::Kind;
 
-/// The bytes of a key that an error shows.
+/// Longer keys are truncated in messages.
 const SHOWN_BYTES: usize = 48;
 
-/// A key as an error names it: escaped, in quotes, and cut when it is long.
+/// Formats a key: escaped, quoted, and truncated if it is long.
 #[must_use]
 pub fn key_text(key: &[u8]) -> String {
     match key.get(..SHOWN_BYTES) {
@@ -15,7 +15,7 @@ pub fn key_text(key: &[u8]) -> String {
     }
 }
 
-/// The name of an operation's kind as the protocol has it.
+/// The protocol name of an operation's kind.
 #[must_use]
 pub fn kind_name(operation: &Operation) -> &'static str {
     match &operation.kind {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_escaped_and_cut() {
+    fn keys_are_escaped_and_truncated() {
         assert_eq!(key_text(b"a\x00\"b"), r#""a\x00\"b""#);
         assert_eq!(key_text(&[b'x'; SHOWN_BYTES]), format!("\"{}\"", "x".repeat(SHOWN_BYTES)));
         assert_eq!(key_text(&[b'x'; 100]), format!("\"{}\"... (100 bytes)", "x".repeat(SHOWN_BYTES)));

@@ -1,14 +1,14 @@
-//! What can be refused of a transaction without looking at any tree. It runs where the client called, before the
-//! transaction waits for the merger, and again nowhere: the merger takes what passed for granted.
+//! Validates a transaction without reading any tree. Validation runs once, on the caller's task, before the transaction
+//! is queued. Execution relies on it.
 //!
 //! | limit | value |
 //! | --- | --- |
-//! | key, prefix of a range | 1 to 2 KiB; the prefix of a put under the next number leaves 8 bytes for the number |
+//! | key, range prefix | 1 byte to 2 KiB; a `put_next` prefix must leave 8 bytes for the number |
 //! | value | 8 MiB |
-//! | all of a transaction | 16 MiB |
-//! | tree name | 1 to 255 bytes of UTF-8; names that begin with `$` are the system's |
+//! | whole transaction | 16 MiB |
+//! | tree name | 1 to 255 bytes of UTF-8; names that begin with `$` are reserved |
 //! | entries of a scan in a transaction | 1,000 |
-//! | sequence of a session | from the lowest that is unanswered to 255 above |
+//! | session sequence | at most 255 above the lowest unanswered one |
 
 use calamus_engine::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_proto::v1::operation::Kind;
@@ -22,25 +22,25 @@ use crate::leader::sessions;
 
 /// The longest tree name, in bytes.
 pub const MAX_TREE_NAME_BYTES: usize = 255;
-/// The most entries that a scan in a transaction returns.
+/// The maximum number of entries that a scan in a transaction returns.
 pub const MAX_SCAN_ENTRIES: u32 = 1000;
-/// The bytes of the number that a put under the next number appends to its prefix.
+/// The size of the number that `put_next` appends to its prefix, in bytes.
 pub const NUMBER_BYTES: usize = 8;
-/// What a guard or an operation is counted as beside its key, value and tree, in bytes.
+/// The fixed overhead counted for each guard and operation, in bytes.
 const OVERHEAD_BYTES: usize = 64;
 
-/// What a transaction may be at most. They can be configured downwards.
+/// The size limits of a transaction. They can be lowered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// A key, in bytes.
     pub key_bytes: usize,
     /// A value, in bytes.
     pub value_bytes: usize,
-    /// A transaction: keys, values and tree names with a fixed addition for each guard and operation, in bytes.
+    /// A transaction, in bytes: keys, values and tree names, plus a fixed overhead per guard and operation.
     pub txn_bytes: usize,
-    /// All that a transaction returns, in bytes; what it reads, and a little for each operation.
+    /// The results, in bytes: the data read, plus a small overhead per operation.
     pub result_bytes: usize,
-    /// Whether trees whose names begin with `$` may be named: in transactions of the nodes themselves.
+    /// Whether trees whose names begin with `$` are allowed. Set for internal transactions.
     pub system_trees: bool,
 }
 
@@ -56,10 +56,10 @@ impl Default for Limits {
     }
 }
 
-/// A stable word, and what is wrong with a part of a request.
-type Fault = (&'static str, String);
+/// A [`reason`] and a description of the problem.
+type Rejection = (&'static str, String);
 
-/// Checks a request; returns its weight in bytes.
+/// Validates a request and returns its accounted size in bytes.
 pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError> {
     let mut bytes = 0;
     for (at, guard) in request.guards.iter().enumerate() {
@@ -87,7 +87,7 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
     Ok(bytes)
 }
 
-fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Fault> {
+fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Rejection> {
     check_name(&guard.tree, limits)?;
     check_key(&guard.key, limits)?;
     let value_bytes = match &guard.condition {
@@ -96,21 +96,18 @@ fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Fault> {
         }
         Some(guard::Condition::Exists(_)) => 0,
         Some(guard::Condition::ValueEquals(value)) => check_value(value, limits)?,
-        Some(guard::Condition::Version(compare)) => {
-            match version_compare::Operator::try_from(compare.operator) {
-                Ok(version_compare::Operator::Unspecified) | Err(_) => {
-                    let text = format!("it compares by operator {}, which is none; use 1 to 4", compare.operator);
-                    return Err((reason::BAD_GUARD, text));
-                }
-                Ok(_) => {}
+        Some(guard::Condition::Version(compare)) => match version_compare::Operator::try_from(compare.operator) {
+            Ok(version_compare::Operator::Unspecified) | Err(_) => {
+                let text = format!("{} is not a comparison operator; use 1 to 4", compare.operator);
+                return Err((reason::BAD_GUARD, text));
             }
-            0
-        }
+            Ok(_) => 0,
+        },
     };
     Ok(OVERHEAD_BYTES + guard.tree.len() + guard.key.len() + value_bytes)
 }
 
-fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Fault> {
+fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Rejection> {
     let bytes = match &operation.kind {
         None => {
             return Err((reason::BAD_OPERATION, "it has no kind, or one that this version does not know".to_owned()));
@@ -152,8 +149,8 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Faul
     Ok(OVERHEAD_BYTES + bytes)
 }
 
-/// An operation on sessions comes from a node, which has made it of a call.
-fn check_session(operation: &SessionOperation, limits: &Limits) -> Result<usize, Fault> {
+/// Session operations are allowed only in internal transactions, which a node builds from the session RPCs.
+fn check_session(operation: &SessionOperation, limits: &Limits) -> Result<usize, Rejection> {
     match &operation.kind {
         Some(SessionKind::Resolve(resolve)) if limits.system_trees => {
             let named = resolve.transaction.unwrap_or_default();
@@ -168,22 +165,17 @@ fn check_session(operation: &SessionOperation, limits: &Limits) -> Result<usize,
     }
 }
 
-/// Whether clients may use this name of a tree; returns its length in bytes.
-pub fn check_tree(name: &str) -> Result<usize, Fault> {
+/// Checks that clients may use this tree name. Returns its length in bytes.
+pub fn check_tree(name: &str) -> Result<usize, Rejection> {
     check_name(name, &Limits::default())
 }
 
-fn check_name(name: &str, limits: &Limits) -> Result<usize, Fault> {
+fn check_name(name: &str, limits: &Limits) -> Result<usize, Rejection> {
     if name.is_empty() {
         return Err((reason::BAD_TREE_NAME, "the tree name is empty; give one".to_owned()));
     }
     if name.len() > MAX_TREE_NAME_BYTES {
-        let text = format!(
-            "the tree name {} has {} bytes, at most {MAX_TREE_NAME_BYTES} are allowed; shorten it",
-            key_text(name.as_bytes()),
-            name.len()
-        );
-        return Err((reason::BAD_TREE_NAME, text));
+        return Err((reason::BAD_TREE_NAME, too_long("tree name", name.as_bytes(), MAX_TREE_NAME_BYTES, "")));
     }
     if name.starts_with('$') && !limits.system_trees {
         let text = format!("the tree {name:?} is the system's, as all names that begin with $; use another name");
@@ -192,43 +184,32 @@ fn check_name(name: &str, limits: &Limits) -> Result<usize, Fault> {
     Ok(name.len())
 }
 
-/// Whether these bytes can be a key; returns their number.
-pub fn check_key(key: &[u8], limits: &Limits) -> Result<usize, Fault> {
+/// Checks the length of a key and returns it.
+pub fn check_key(key: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if key.is_empty() {
         return Err((reason::KEY_EMPTY, "the key is empty; a key has at least 1 byte".to_owned()));
     }
     if key.len() > limits.key_bytes {
-        let text = format!(
-            "the key {} has {} bytes, at most {} are allowed; shorten it",
-            key_text(key),
-            key.len(),
-            limits.key_bytes
-        );
-        return Err((reason::KEY_TOO_LONG, text));
+        return Err((reason::KEY_TOO_LONG, too_long("key", key, limits.key_bytes, "")));
     }
     Ok(key.len())
 }
 
-fn check_prefix(prefix: &[u8], limits: &Limits) -> Result<usize, Fault> {
+fn check_prefix(prefix: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if prefix.len() + NUMBER_BYTES > limits.key_bytes {
-        let text = format!(
-            "the prefix {} has {} bytes, at most {} are allowed before the number; shorten it",
-            key_text(prefix),
-            prefix.len(),
-            limits.key_bytes.saturating_sub(NUMBER_BYTES)
-        );
-        return Err((reason::KEY_TOO_LONG, text));
+        let max = limits.key_bytes.saturating_sub(NUMBER_BYTES);
+        return Err((reason::KEY_TOO_LONG, too_long("prefix", prefix, max, " before the number")));
     }
     Ok(prefix.len() + NUMBER_BYTES)
 }
+fn too_long(what: &str, bytes: &[u8], max: usize, context: &str) -> String {
+    format!("the {what} {} has {} bytes, at most {max} are allowed{context}; shorten it", key_text(bytes), bytes.len())
+}
 
-fn check_value(value: &[u8], limits: &Limits) -> Result<usize, Fault> {
+fn check_value(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if value.len() > limits.value_bytes {
-        let text = format!(
-            "the value has {} bytes, at most {} are allowed; split it over several keys",
-            value.len(),
-            limits.value_bytes
-        );
+        let (bytes, max) = (value.len(), limits.value_bytes);
+        let text = format!("the value has {bytes} bytes, at most {max} are allowed; split it over several keys");
         return Err((reason::VALUE_TOO_LARGE, text));
     }
     Ok(value.len())

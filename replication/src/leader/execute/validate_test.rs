@@ -58,7 +58,7 @@ fn keys_and_values_have_limits() {
 }
 
 #[test]
-fn only_nodes_name_the_trees_of_the_system() {
+fn only_internal_transactions_may_use_system_trees() {
     let request = TxnRequest { guards: vec![exists("$x", "k", true)], ..txn(vec![put("$x", "k", "v")]) };
     assert_eq!(refused(&request).0, reason::SYSTEM_TREE);
     let of_a_node = Limits { system_trees: true, ..Limits::default() };

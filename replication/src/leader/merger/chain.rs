@@ -1,44 +1,60 @@
-//! The batches in flight.
+//! The batches in flight ([`Chain`]), and the read-only answers that depend on them ([`HeldAnswers`]).
 //!
 //! ```text
-//!              first outcome that is not applied
-//!   Staging ------------------------------------> Settling: nothing is staged, all in flight get their outcomes,
-//!      ^                                              |     then a quorum round, and its log id applied
-//!      +----------------------------------------------+
-//!        the next batch goes alone, until it is applied
+//!              first outcome that is not "applied"
+//!   Staging ---------------------------------------> Settling: stage nothing, wait for all outcomes,
+//!      ^                                                 |     run a quorum round, apply its read index
+//!      +-------------------------------------------------+
+//!        only one batch is in flight until it is applied
 //! ```
 //!
-//! A batch in flight belongs to the term it was proposed in. Those of an earlier term hold nothing up: this node's
-//! first entry of the new term is applied when it begins to stage, so all that came before it in the log is decided.
+//! Batches from an earlier term do not block staging. The leader's first entry of the new term is applied before it
+//! stages, so all earlier entries are decided.
+//!
+//! # Read-only answers
+//!
+//! A transaction that changes nothing has no log entry, but it was evaluated on staged state. Its answer is held until
+//! both conditions are met:
+//! - The newest batch that it saw is applied, and therefore all earlier batches are too.
+//! - A quorum round that began after the evaluation has confirmed the term. Otherwise, another leader might have
+//!   committed newer data.
+//!
+//! At most one round runs at a time. Answers evaluated meanwhile share the next round.
+//!
+//! If either condition fails, the client gets *not committed*, which is always true because nothing was proposed. A
+//! retry that repeats the answer of an earlier copy gets *unknown* instead. If a session remembered the failed answer,
+//! the session forgets it, and retries that wait for it fail too.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use calamus_engine::ids::Term;
+use calamus_engine::ids::{LogId, Term};
 use calamus_proto::v1::TxnResponse;
+use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use super::Reply;
-use super::confirm::BatchNumber;
-use crate::consensus::Proposed;
+use super::{Answer, Reply};
+use crate::consensus::{Consensus, Proposed, ReadIndexError};
+use crate::error::{TxnError, reason};
+use crate::leader::sessions::SessionTxn;
 
-/// A batch that was proposed, with the clients that wait for it.
+/// A proposed batch, with the answers to send once it is applied.
 pub(super) struct InFlight {
     pub(super) number: BatchNumber,
     pub(super) term: Term,
     pub(super) bytes: usize,
     pub(super) answers: Vec<(Reply, TxnResponse)>,
-    outcome: oneshot::Receiver<Proposed>,
+    pub(super) outcome: oneshot::Receiver<Proposed>,
 }
 
-/// The batches that were proposed and have no outcome yet, in the order of proposals.
+/// The batches that have no outcome yet, in proposal order.
 #[derive(Default)]
 pub(super) struct Chain {
     in_flight: VecDeque<InFlight>,
     last: u64,
-    /// The next batch goes alone.
-    alone: bool,
+    /// While set, only one batch may be in flight.
+    on_probation: bool,
 }
 
 impl Chain {
@@ -50,19 +66,19 @@ impl Chain {
         self.in_flight.is_empty()
     }
 
-    /// The newest batch in flight of a term.
+    /// The newest batch in flight that was proposed in `term`.
     pub(super) fn newest(&self, term: Term) -> Option<BatchNumber> {
         self.of(term).next_back().map(|batch| batch.number)
     }
 
-    /// Whether another batch of the term may go, with so many batches and bytes of records in flight at most.
-    pub(super) fn has_room(&self, term: Term, batches: usize, bytes: usize) -> bool {
-        let batches = if self.alone { 1 } else { batches.max(1) };
+    /// Whether another batch may be proposed in `term`, given the limits on batches and record bytes in flight.
+    pub(super) fn has_capacity(&self, term: Term, batches: usize, bytes: usize) -> bool {
+        let batches = if self.on_probation { 1 } else { batches.max(1) };
         let (count, sum) = self.of(term).fold((0, 0), |(count, sum), batch| (count + 1, sum + batch.bytes));
         count < batches && sum < bytes
     }
 
-    /// Bytes of records in flight, of whatever term.
+    /// The size of the records in flight from all terms, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.in_flight.iter().map(|batch| batch.bytes).sum()
     }
@@ -71,43 +87,32 @@ impl Chain {
         self.in_flight.iter().filter(move |batch| batch.term == term)
     }
 
-    /// A chain begins on the applied state: its first batch goes alone.
+    /// Begins a chain on the applied state. Its first batch is proposed alone.
     pub(super) fn begin(&mut self) {
-        self.alone = true;
+        self.on_probation = true;
     }
 
-    /// A batch was applied: all before it in the log is decided.
-    pub(super) fn proved(&mut self) {
-        self.alone = false;
+    /// Allows pipelining again. A batch was applied, so all earlier log entries are decided.
+    pub(super) fn end_probation(&mut self) {
+        self.on_probation = false;
     }
 
-    /// The number of the next batch.
     pub(super) fn next_number(&mut self) -> BatchNumber {
         self.last += 1;
         BatchNumber(self.last)
     }
 
-    /// Adds the batch that was proposed just now.
-    pub(super) fn push(
-        &mut self,
-        number: BatchNumber,
-        term: Term,
-        bytes: usize,
-        answers: Vec<(Reply, TxnResponse)>,
-        outcome: oneshot::Receiver<Proposed>,
-    ) {
-        assert!(
-            self.in_flight.back().is_none_or(|last| last.number < number && last.term <= term),
-            "an order of proposals"
-        );
-        self.in_flight.push_back(InFlight { number, term, bytes, answers, outcome });
+    pub(super) fn push(&mut self, batch: InFlight) {
+        let in_order = self.in_flight.back().is_none_or(|last| last.number < batch.number && last.term <= batch.term);
+        assert!(in_order, "batches are proposed in order");
+        self.in_flight.push_back(batch);
     }
 
-    /// A batch that has its outcome, of any place: a refusal may come before the outcome of a batch ahead of it.
+    /// Removes and returns any batch that has an outcome. A refusal can arrive before the outcome of an earlier batch.
     pub(super) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Option<(InFlight, Proposed)> {
         for place in 0..self.in_flight.len() {
             if let Poll::Ready(outcome) = Pin::new(&mut self.in_flight[place].outcome).poll(cx) {
-                let batch = self.in_flight.remove(place).expect("it is there");
+                let batch = self.in_flight.remove(place).expect("the index is in range");
                 let outcome =
                     outcome.unwrap_or_else(|_| Proposed::Unknown { why: "the consensus has stopped".to_owned() });
                 return Some((batch, outcome));
@@ -116,8 +121,172 @@ impl Chain {
         None
     }
 
-    /// Gives up on all that is in flight.
+    /// Removes all batches without waiting for their outcomes.
     pub(super) fn abandon(&mut self) -> impl Iterator<Item = InFlight> + '_ {
         self.in_flight.drain(..)
+    }
+}
+
+/// Numbers the batches in proposal order, since the merger started.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct BatchNumber(pub(super) u64);
+
+/// A read-only answer that awaits confirmation.
+pub(super) struct Held {
+    pub(super) reply: Reply,
+    pub(super) answer: Answer,
+    /// The session and sequence number, if any.
+    pub(super) copy: Option<SessionTxn>,
+    /// Whether this repeats the answer to an earlier copy.
+    pub(super) repeated: bool,
+}
+
+impl Held {
+    fn send(self) {
+        let _ = self.reply.send(self.answer);
+    }
+
+    fn fail(self, error: &TxnError) {
+        let error = if self.repeated {
+            let text =
+                format!("the answer to an earlier copy of the transaction cannot be confirmed: {}", error.message);
+            TxnError { leader: error.leader.clone(), ..TxnError::unknown(error.reason, text) }
+        } else {
+            error.clone()
+        };
+        let _ = self.reply.send(Err(error));
+    }
+}
+
+/// The held answers of one batch.
+struct Group {
+    /// The newest batch that they saw, until it is applied.
+    saw: Option<BatchNumber>,
+    /// The first quorum round that begins after their evaluation.
+    round: u64,
+    held_bytes: usize,
+    answers: Vec<Held>,
+}
+
+type ConfirmRound = BoxFuture<'static, Result<Option<LogId>, ReadIndexError>>;
+
+/// All answers that await confirmation.
+#[derive(Default)]
+pub(super) struct HeldAnswers {
+    groups: VecDeque<Group>,
+    held_bytes: usize,
+    begun: u64,
+    succeeded: u64,
+    running: Option<ConfirmRound>,
+}
+
+impl HeldAnswers {
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    /// The number of held answers.
+    pub(super) fn held(&self) -> usize {
+        self.groups.iter().map(|group| group.answers.len()).sum()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Holds answers that were evaluated just now.
+    pub(super) fn hold(&mut self, saw: Option<BatchNumber>, held_bytes: usize, answers: Vec<Held>) {
+        if !answers.is_empty() {
+            self.held_bytes += held_bytes;
+            self.groups.push_back(Group { saw, round: self.begun + 1, held_bytes, answers });
+        }
+    }
+
+    /// Records that a batch was applied.
+    pub(super) fn applied(&mut self, number: BatchNumber) {
+        for group in &mut self.groups {
+            if group.saw == Some(number) {
+                group.saw = None;
+            }
+        }
+    }
+
+    /// Fails the answers that saw a batch which may not have been applied. Returns the session answers to forget.
+    pub(super) fn not_applied(&mut self, number: BatchNumber) -> Vec<SessionTxn> {
+        let text = "the transaction read a write that was not committed; nothing was changed, send it again";
+        self.fail_where(|group| group.saw == Some(number), &TxnError::not_committed(reason::REFUSED, text))
+    }
+
+    /// Fails all answers. Returns the session answers to forget.
+    pub(super) fn fail_all(&mut self, error: &TxnError) -> Vec<SessionTxn> {
+        self.running = None;
+        self.fail_where(|_| true, error)
+    }
+
+    fn fail_where(&mut self, which: impl Fn(&Group) -> bool, error: &TxnError) -> Vec<SessionTxn> {
+        let (held_bytes, mut unsent) = (&mut self.held_bytes, Vec::new());
+        self.groups.retain_mut(|group| {
+            let fails = which(group);
+            if fails {
+                *held_bytes -= group.held_bytes;
+                for held in group.answers.drain(..) {
+                    unsent.extend(held.copy.filter(|_| !held.repeated));
+                    held.fail(error);
+                }
+            }
+            !fails
+        });
+        if !unsent.is_empty() {
+            for group in &mut self.groups {
+                let with_it = |held: &mut Held| held.repeated && held.copy.is_some_and(|copy| unsent.contains(&copy));
+                for held in group.answers.extract_if(.., with_it) {
+                    held.fail(error);
+                }
+            }
+        }
+        unsent
+    }
+
+    /// Begins a round if an answer needs one and none is running. Returns whether it did.
+    pub(super) fn begin_round(&mut self, consensus: &dyn Consensus, term: Term) -> bool {
+        if self.running.is_some() || self.groups.back().is_none_or(|group| group.round <= self.begun) {
+            return false;
+        }
+        self.begun += 1;
+        self.running = Some(consensus.read_index(Some(term)));
+        true
+    }
+
+    /// Polls the running round. Once it has ended, returns the session answers to forget.
+    pub(super) fn poll_round(&mut self, cx: &mut Context<'_>) -> Option<Vec<SessionTxn>> {
+        let Poll::Ready(result) = self.running.as_mut()?.as_mut().poll(cx) else { return None };
+        self.running = None;
+        match result {
+            Ok(_) => {
+                self.succeeded = self.begun;
+                Some(Vec::new())
+            }
+            Err(error) => {
+                let failed = self.succeeded + 1..=self.begun;
+                let error = TxnError::from_read_index(&error);
+                Some(self.fail_where(|group| failed.contains(&group.round), &error))
+            }
+        }
+    }
+
+    /// Sends the confirmed answers and returns their number.
+    pub(super) fn send_ready(&mut self) -> usize {
+        let mut sent = 0;
+        let (succeeded, held_bytes) = (self.succeeded, &mut self.held_bytes);
+        self.groups.retain_mut(|group| {
+            let ready = group.saw.is_none() && group.round <= succeeded;
+            if ready {
+                sent += group.answers.len();
+                *held_bytes -= group.held_bytes;
+                group.answers.drain(..).for_each(Held::send);
+            }
+            !ready
+        });
+        sent
     }
 }

@@ -12,13 +12,13 @@ fn options() -> MergerOptions {
     MergerOptions { default_timeout: Duration::from_secs(60), ..MergerOptions::default() }
 }
 
-struct Rig {
+struct ChainRig {
     consensus: Arc<TestConsensus>,
     merger: Arc<Merger>,
     proposals: usize,
 }
 
-impl Rig {
+impl ChainRig {
     fn new() -> Self {
         Self::with(options())
     }
@@ -38,7 +38,7 @@ impl Rig {
         client
     }
 
-    /// The first batch of a chain goes alone: get it done.
+    /// Commits the first batch of the chain, which enables pipelining.
     async fn warm(&mut self) {
         let first = self.propose("warm", "1").await;
         self.consensus.apply(1);
@@ -53,7 +53,7 @@ impl Rig {
 
 #[tokio::test]
 async fn batches_are_staged_ahead_of_the_quorum_and_acknowledged_when_applied() {
-    let mut rig = Rig::new();
+    let mut rig = ChainRig::new();
     rig.warm().await;
     let a = rig.propose("a", "1").await;
     let b = rig.propose("b", "2").await;
@@ -65,11 +65,10 @@ async fn batches_are_staged_ahead_of_the_quorum_and_acknowledged_when_applied() 
     assert_eq!(rig.consensus.engine.staged().batches, 0);
 }
 
-/// The trap: the consensus refuses one proposal of a term and accepts the next. What was staged behind the refused one
-/// builds on nothing.
+/// The consensus may refuse one proposal and accept the next, which then builds on state that never existed.
 #[tokio::test]
 async fn n_refused_and_n_plus_1_accepted_loses_nothing() {
-    let mut rig = Rig::new();
+    let mut rig = ChainRig::new();
     rig.warm().await;
     rig.consensus.script(&[Fate::Accept, Fate::Refuse]);
     let before = rig.propose("before", "1").await;
@@ -77,7 +76,7 @@ async fn n_refused_and_n_plus_1_accepted_loses_nothing() {
     let refused = refused.await.unwrap().unwrap_err();
     assert_eq!((refused.outcome, refused.reason, refused.retryable), (Outcome::NotCommitted, reason::REFUSED, true));
 
-    // The one in flight keeps its client; nothing is staged until it is decided.
+    // The batch in flight keeps its client waiting. Nothing is staged until it has an outcome.
     let merger = rig.merger.clone();
     let after = tokio::spawn(async move {
         let request = calamus_proto::v1::TxnRequest {
@@ -91,13 +90,13 @@ async fn n_refused_and_n_plus_1_accepted_loses_nothing() {
     let after = rig.consensus.pump(after).await.unwrap().unwrap();
     assert!(after.guards_held, "it was staged on the applied state");
     assert_eq!((rig.read("before").await, rig.read("refused").await), (Some("1".to_owned()), None));
-    assert_eq!(rig.consensus.voids(), 0, "nothing was staged behind the refused batch");
+    assert_eq!(rig.consensus.voids(), 0, "nothing was staged after the refused batch");
 }
 
-/// Fails with the planted fault `staged_kept_after_refusal`.
+/// Fails with the injected fault `staged_kept_after_refusal`.
 #[tokio::test]
-async fn what_was_refused_is_never_read() {
-    let mut rig = Rig::new();
+async fn a_refused_write_is_never_read() {
+    let mut rig = ChainRig::new();
     rig.warm().await;
     rig.consensus.script(&[Fate::Refuse]);
     let refused = rig.propose("k", "never").await;
@@ -108,9 +107,9 @@ async fn what_was_refused_is_never_read() {
 
 #[cfg(feature = "mutants")]
 #[tokio::test]
-async fn the_planted_fault_shows_what_was_refused() {
-    let mutants = super::options::Mutants { staged_kept_after_refusal: true, ..Default::default() };
-    let mut rig = Rig::with(MergerOptions { mutants, ..options() });
+async fn the_injected_fault_exposes_a_refused_write() {
+    let fail_points = calamus_engine::replica::FailPoints::new("staged_kept_after_refusal");
+    let mut rig = ChainRig::with(MergerOptions { fail_points, ..options() });
     rig.warm().await;
     rig.consensus.script(&[Fate::Refuse]);
     let refused = rig.propose("k", "never").await;
@@ -119,18 +118,18 @@ async fn the_planted_fault_shows_what_was_refused() {
 }
 
 #[tokio::test]
-async fn batches_already_behind_a_refused_one_are_void_and_not_committed() {
-    let mut rig = Rig::new();
+async fn batches_after_a_refused_one_are_void_and_not_committed() {
+    let mut rig = ChainRig::new();
     rig.warm().await;
     rig.consensus.script(&[Fate::RefuseLate]);
     let refused = rig.propose("a", "1").await;
-    let behind = [rig.propose("b", "1").await, rig.propose("c", "1").await];
+    let later = [rig.propose("b", "1").await, rig.propose("c", "1").await];
     assert_eq!(rig.consensus.apply(2), 2);
-    for void in behind {
+    for void in later {
         let error = void.await.unwrap().unwrap_err();
         assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::VOID, true));
     }
-    // The chain is broken, and the first of it is not decided yet: nothing is staged.
+    // The chain is broken and its first batch has no outcome yet, so nothing is staged.
     let merger = rig.merger.clone();
     let next = tokio::spawn(async move { merger.submit(txn(vec![put("t", "d", "1")]), None).await });
     until(|| rig.merger.stats().queued >= 1).await;
@@ -144,10 +143,10 @@ async fn batches_already_behind_a_refused_one_are_void_and_not_committed() {
     assert_eq!(rig.consensus.voids(), 2);
 }
 
-/// What a lost leader proposed and nobody kept is unknown to its clients; it leads again from the applied state.
+/// Proposals that were lost with the leadership have an unknown outcome.
 #[tokio::test]
 async fn leading_again_starts_from_the_applied_state() {
-    let mut rig = Rig::new();
+    let mut rig = ChainRig::new();
     rig.warm().await;
     let (a, b) = (rig.propose("a", "1").await, rig.propose("b", "1").await);
     rig.consensus.depose(0, false, |batch| {
@@ -162,21 +161,21 @@ async fn leading_again_starts_from_the_applied_state() {
     assert_eq!(rig.read("b").await, None);
 }
 
-/// An entry of unknown outcome may still stand in the log, and be applied under the txn id that the next batch uses.
+/// An entry with an unknown outcome may still be in the log, and be applied under the next batch's txn id.
 #[tokio::test]
 async fn the_first_batch_after_a_break_goes_alone() {
-    let mut rig = Rig::new();
+    let mut rig = ChainRig::new();
     rig.warm().await;
     rig.consensus.script(&[Fate::UnknownInLog]);
     let unknown = rig.propose("u", "1").await;
     assert_eq!(unknown.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
 
-    // It builds on the applied state, on which the unknown one builds too: it will be void.
+    // This batch builds on the same state as the unknown entry, so it will be void.
     let void = rig.propose("v", "1").await;
     let merger = rig.merger.clone();
     let waits = tokio::spawn(async move { merger.submit(txn(vec![put("t", "w", "1")]), None).await });
     until(|| rig.merger.stats().queued >= 1).await;
-    assert_eq!(rig.consensus.in_log(), 2, "the unknown one and the void one, and nothing behind");
+    assert_eq!(rig.consensus.in_log(), 2, "only the unknown entry and the void one");
     rig.consensus.apply(2);
     let void = void.await.unwrap().unwrap_err();
     assert_eq!((void.outcome, void.reason, void.retryable), (Outcome::NotCommitted, reason::VOID, true));
@@ -189,7 +188,7 @@ async fn the_first_batch_after_a_break_goes_alone() {
 
 #[tokio::test]
 async fn lost_leadership_with_batches_in_flight() {
-    let mut rig = Rig::new();
+    let mut rig = ChainRig::new();
     rig.warm().await;
     let survives = rig.propose("a", "1").await;
     let lost = rig.propose("b", "1").await;
@@ -213,8 +212,8 @@ async fn lost_leadership_with_batches_in_flight() {
 }
 
 #[tokio::test]
-async fn at_most_so_many_batches_are_in_flight_and_the_rest_merges() {
-    let mut rig = Rig::with(MergerOptions { pipeline_batches: 2, ..options() });
+async fn batches_in_flight_are_bounded_and_the_rest_is_merged() {
+    let mut rig = ChainRig::with(MergerOptions { pipeline_batches: 2, ..options() });
     rig.warm().await;
     let a = rig.propose("a", "1").await;
     let b = rig.propose("b", "1").await;
@@ -233,14 +232,14 @@ async fn at_most_so_many_batches_are_in_flight_and_the_rest_merges() {
     for client in [a, b].into_iter().chain(rest) {
         client.await.unwrap().unwrap();
     }
-    assert_eq!(rig.merger.stats().batches, 4, "what waited went in one batch");
+    assert_eq!(rig.merger.stats().batches, 4, "the queued transactions formed one batch");
 }
 
 #[tokio::test]
 async fn a_small_step_of_the_clock_does_not_set_the_time_of_records_back() {
     let times = parking_lot::Mutex::new(vec![50, 10, 100].into_iter());
     let clock = super::WallClock(Arc::new(move || times.lock().next().unwrap_or(0)));
-    let mut rig = Rig::with(MergerOptions { clock, ..options() });
+    let mut rig = ChainRig::with(MergerOptions { clock, ..options() });
     let mut seen = Vec::new();
     for key in ["a", "b", "c", "d"] {
         let client = rig.propose(key, "1").await;

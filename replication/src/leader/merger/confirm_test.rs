@@ -25,7 +25,7 @@ async fn committed(consensus: &TestConsensus, merger: &Merger, request: TxnReque
     consensus.pump(merger.submit(request, None)).await.unwrap();
 }
 
-/// Waits until the merger has evaluated all it was given.
+/// Waits until the merger has evaluated all submitted transactions.
 async fn evaluated(merger: &Merger, client: &JoinHandle<Answer>, consensus: &TestConsensus, rounds: usize) {
     consensus.rounds(rounds).await;
     assert_eq!(merger.stats().queued, 0);
@@ -49,7 +49,7 @@ async fn an_answer_waits_for_the_staged_frames_it_saw() {
     let write = client(&merger, txn(vec![put("t", "k", "new")]));
     consensus.proposals(2).await;
     let read = client(&merger, txn(vec![get("t", "k")]));
-    // Its quorum round has succeeded, and still it has to wait.
+    // The quorum round has succeeded, but the answer must still wait.
     consensus.rounds(1).await;
     let other = client(&merger, txn(vec![get("t", "k")]));
     consensus.rounds(2).await;
@@ -69,8 +69,8 @@ async fn an_answer_from_a_refused_frame_is_not_given() {
     consensus.proposals(2).await;
     let refused = client(&merger, txn(vec![put("t", "k", "never")]));
     consensus.proposals(3).await;
-    // Evaluated on the staged state, in which the key is there, before anybody knows that it never will be. Its quorum
-    // round succeeds; the outcome of what it saw is all that it waits for.
+    // The guard sees the staged key before the refusal is reported. Its quorum round succeeds, so it waits only for the
+    // outcome of that batch.
     let guarded = TxnRequest { guards: vec![exists("t", "k", true)], ..txn(vec![get("t", "k")]) };
     let saw = client(&merger, guarded.clone());
     until(|| merger.stats().held == 1).await;
@@ -83,11 +83,11 @@ async fn an_answer_from_a_refused_frame_is_not_given() {
     consensus.apply(1);
     holds.await.unwrap().unwrap();
     let answer = consensus.pump(merger.submit(guarded, None)).await.unwrap();
-    assert!(!answer.guards_held, "the guard is judged by what was committed");
+    assert!(!answer.guards_held, "the guard is evaluated on committed state");
 }
 
 #[tokio::test]
-async fn a_reader_of_what_is_refused_later_is_told_not_committed() {
+async fn a_read_of_a_write_that_is_later_refused_is_not_committed() {
     let (consensus, merger) = start();
     committed(&consensus, &merger, txn(vec![put("t", "k", "old")])).await;
     let write = client(&merger, txn(vec![put("t", "k", "new")]));
@@ -112,14 +112,14 @@ async fn an_answer_needs_a_round_begun_after_its_evaluation() {
     until(|| merger.stats().held >= 11).await;
     consensus.let_rounds(1);
     first.await.unwrap().unwrap();
-    // The round that ran served only who was evaluated before it began.
+    // The round covers only answers evaluated before it began.
     consensus.rounds(2).await;
     assert!(late.iter().all(|client| !client.is_finished()));
     consensus.let_rounds(1);
     for client in late {
         client.await.unwrap().unwrap();
     }
-    assert_eq!(consensus.rounds_so_far(), 2, "one round for all who waited");
+    assert_eq!(consensus.rounds_so_far(), 2, "all waiting answers share one round");
 }
 
 #[tokio::test]
@@ -148,5 +148,5 @@ async fn an_error_found_on_staged_state_waits_too() {
     assert_eq!((error.outcome, error.reason), (Outcome::NotCommitted, reason::NOT_AN_INTEGER));
     consensus.let_rounds(100);
     let read = merger.submit(txn(vec![get("t", "z")]), None).await.unwrap();
-    assert_eq!(value_at(&read, 0), None, "a failing transaction leaves nothing behind");
+    assert_eq!(value_at(&read, 0), None, "a failed transaction changes nothing");
 }

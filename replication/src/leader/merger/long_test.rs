@@ -1,4 +1,4 @@
-//! Transactions that look short and take long, because of the values that they meet.
+//! Transactions that look short but take long because of the stored values.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -8,23 +8,21 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Put, TxnRequest};
 use tokio::sync::oneshot;
 
-use super::inbox::{Inbox, Waiting};
-use super::stage::Pace;
-use super::stats::Counters;
+use super::stage::RunsOn;
 use super::test_consensus::TestConsensus;
-use super::worker::Worker;
-use super::{Answer, MergerOptions};
+use super::worker::{Counters, Worker};
+use super::{Answer, Inbox, MergerOptions, Waiting};
 use crate::leader::execute::validate;
 use crate::test_requests::{bytes, delete, get, op, put, txn};
 
-/// A merger's task that the test polls.
-struct Rig {
+/// A worker that the test polls by hand.
+struct WorkerRig {
     consensus: Arc<TestConsensus>,
     inbox: Arc<Inbox>,
     worker: Worker,
 }
 
-impl Rig {
+impl WorkerRig {
     fn new() -> Self {
         let (consensus, inbox) = (TestConsensus::with_segments(32 << 20), Arc::new(Inbox::new(1 << 20)));
         let (engine, counters) = (consensus.engine.clone(), Arc::<Counters>::default());
@@ -32,7 +30,7 @@ impl Rig {
         Self { consensus, inbox, worker }
     }
 
-    /// Runs a transaction; its answer, and whether a thread for long work had to run a batch.
+    /// Runs a transaction. Returns its answer and whether it needed a blocking thread.
     async fn run(&mut self, request: TxnRequest) -> (Answer, bool) {
         let bytes = validate(&request, &self.worker.options.limits).unwrap();
         assert!(self.inbox.try_reserve(bytes));
@@ -43,7 +41,7 @@ impl Rig {
             while self.worker.advance(&mut cx) {}
             if let Some(term) = self.worker.long_batch() {
                 was_long = true;
-                self.worker.stage_batch(term, Pace::MayTakeLong);
+                self.worker.stage_batch(term, RunsOn::BlockingThread);
             }
             self.consensus.apply(usize::MAX);
             tokio::task::yield_now().await;
@@ -56,8 +54,8 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn what_turns_out_to_take_long_runs_on_a_thread_for_that() {
-    let mut rig = Rig::new();
+async fn an_unexpectedly_long_transaction_moves_to_a_blocking_thread() {
+    let mut rig = WorkerRig::new();
     let long = |key: &str| {
         let value = Bytes::from(vec![7; 6_000_000]);
         txn(vec![op(Kind::Put(Put { tree: "t".to_owned(), key: bytes(key), value, tree_must_exist: false }))])

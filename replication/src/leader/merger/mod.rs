@@ -1,56 +1,42 @@
-//! The leader's merger: makes batches of the transactions that wait, stages them ahead of the quorum, and answers.
+//! The leader's merger: executes queued transactions in batches, proposes each batch as a record, and answers clients.
 //!
-//! One task does all of it, so that nothing in here is locked but the queue that transactions arrive in. It is a task
-//! of the runtime and not a thread of its own, because a lone client waits for every change of threads on its way: on
-//! two cores the two it cost were an eighth of a write. What might hold up a worker for long (large batches, ranges,
-//! whole trees; see `stage`) runs on a thread that may be held up. What it keeps:
+//! One task, the worker, does all of this, so only the inbox needs a lock. It is a task rather than a thread because
+//! two thread switches cost an eighth of a write's latency on two cores. Long batches move to a blocking thread.
 //!
-//! 1. **It never waits to collect.** A batch takes what waits at that moment, up to a byte limit. While the pipeline
-//!    is full, transactions gather by themselves.
-//! 2. **Proposals are a chain.** Each record builds on the one before. The consensus may refuse one of them and accept
-//!    the next. So at the first outcome that is not *applied*, of whatever kind, every staged version is dropped,
-//!    nothing more is staged until all that is in flight has its outcome and a quorum round has succeeded, and staging
-//!    starts again from the applied state alone. See `chain`.
-//! 3. **The first batch after that goes alone.** A proposal whose outcome was unknown may still stand in the log, not
-//!    yet committed, and would be applied before ours, under the very txn ids that ours uses. A batch behind ours would
-//!    then build on the wrong transaction of the right number. Alone, ours is applied or void when its outcome comes,
-//!    and all before it in the log has been decided too.
-//! 4. **Outcomes.** *Refused* was never appended: not committed. *Applied* is committed. *Void* stands in the log at a
-//!    place that is applied, where by a decision that depends on the log alone it changed nothing on any node, and it
-//!    stands nowhere else: not committed, and provably so. All else, and whoever waited longer than it wished, is
-//!    unknown.
-//! 5. **An answer that changes nothing** (failed guards, reads, an error found by looking at the state) proposes
-//!    nothing. It is sent when every staged frame it saw has committed, and a quorum round begun after the evaluation
-//!    has confirmed the term; one round serves all who wait. See `confirm`.
-//! 6. **Wall time only dates records.** Sessions expire by the monotonic clock.
+//! # Rules
 //!
-//! 7. **Too large is said only of who is alone.** A transaction that does not fit behind others begins the next batch.
-//!    How large a record is shows when its batch ends: if it is too large then, nothing of it was proposed and nobody
-//!    has been answered, so its transactions run again one by one.
-//! 8. **A copy of a session's transaction** is executed only if nothing is known of the transaction: see `sessions`. An
-//!    answer without an entry is remembered before it may be told.
-//! 9. **Short of space**: see `shortage`. Whether a transaction grows is known when it has run, so it runs first, and is taken
-//!    back, alone, if the disks of a quorum do not take it. Nothing of it was proposed.
+//! 1. **The merger never waits to fill a batch.** A batch takes the queued transactions, up to a byte limit.
+//!    Transactions accumulate naturally while the pipeline is full.
+//! 2. **Proposals form a chain.** Each record builds on the previous one, but the consensus may refuse one and accept
+//!    the next. At the first outcome other than *applied*, the merger drops all staged state. It waits for the
+//!    remaining outcomes and a quorum round, then restarts from the applied state.
+//! 3. **The first batch of a chain is proposed alone.** An earlier proposal with an unknown outcome may still commit,
+//!    under the same txn ids. A second batch would then build on the wrong transaction with the right id. Once the
+//!    first batch is applied or void, all earlier entries are decided.
+//! 4. **Outcomes are never guessed.** *Applied* means committed. A *refused* record was never appended, and a *void*
+//!    record deterministically changed nothing on any node, so both mean not committed. Everything else, including a
+//!    timeout, is unknown.
+//! 5. **A transaction that changes nothing proposes nothing.** This covers failed guards, reads and execution errors.
+//!    Its answer waits until the state that it saw is committed and a quorum round has confirmed the term.
+//! 6. **Wall time only timestamps records.** Sessions expire by the monotonic clock.
+//! 7. **A transaction is too large only if it does not fit alone.** Otherwise it starts the next batch. If sealing
+//!    finds a record too large, nothing was proposed or answered yet, and its transactions run again one by one.
+//! 8. **A session transaction runs only if it has no known outcome**; see `sessions`. A read-only answer is remembered
+//!    before it is sent.
+//! 9. **Space is checked after execution**, because only then is it known whether a transaction grows the database. If
+//!    a quorum lacks the space, only that transaction is rolled back.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `ahead` | what a large delete needs, read before its turn |
-//! | `inbox` | where transactions arrive; bounds, freezing |
-//! | `worker` | the task: what happens, and what is done about it |
-//! | `stage` | one batch: from the queue to the proposal |
-//! | `chain` | the batches in flight, and when the next may be staged |
-//! | `confirm` | answers that change nothing |
-//! | `shortage` | what is taken when disks are short of space |
-//! | `options`, `stats` | what can be set, what is counted |
+//! | `mod` | the client's side: validation, admission, the inbox |
+//! | `worker` | the event loop and its counters |
+//! | `stage` | one batch, from the queue to the proposal |
+//! | `chain` | batches in flight, and read-only answers that await confirmation |
+//! | `options` | settings |
 
-mod ahead;
 mod chain;
-mod confirm;
-mod inbox;
 mod options;
-mod shortage;
 mod stage;
-mod stats;
 mod worker;
 
 #[cfg(test)]
@@ -78,35 +64,37 @@ mod submit_test;
 #[cfg(test)]
 pub(crate) mod test_consensus;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use calamus_engine::Engine;
 use calamus_engine::ids::Term;
+use calamus_engine::txn::MAX_FREED_PAGES;
+use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{TxnRequest, TxnResponse};
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use self::inbox::{Inbox, Waiting};
-use self::stats::Counters;
-use self::worker::Worker;
+use self::worker::{Counters, Worker};
+use super::execute::range::KeyRange;
 use super::execute::{Limits, validate};
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{TxnError, reason};
 
-#[cfg(feature = "mutants")]
-pub use options::Mutants;
 pub use options::{MergerOptions, WallClock};
-pub use stats::MergerStats;
+pub use worker::MergerStats;
 
-/// What a client gets.
+/// The result that a client receives.
 pub(crate) type Answer = Result<TxnResponse, TxnError>;
-/// Where it goes.
+/// The channel to a waiting client.
 pub(crate) type Reply = oneshot::Sender<Answer>;
 
-/// A node's merger. It works while the node leads; otherwise it refuses.
+/// The handle to a node's merger. It rejects transactions unless the node leads.
 pub struct Merger {
     engine: Engine,
     inbox: Arc<Inbox>,
@@ -131,25 +119,25 @@ impl Merger {
         Self { engine, inbox, counters, leadership, options, task: Mutex::new(Some(task)) }
     }
 
-    /// Runs a transaction, if this node leads, and leads `term` if one is named. Waits for room in the queue.
+    /// Runs a transaction if this node leads, and only in `term` if that is given. Waits while the queue is full.
     ///
-    /// Dropping the future does not take the transaction back.
+    /// Dropping the future does not guarantee that the transaction is cancelled.
     pub async fn submit(&self, request: TxnRequest, term: Option<Term>) -> Answer {
-        self.submit_within(request, term, &self.options.limits).await
+        self.submit_as(request, term, false).await
     }
 
-    /// The same for a transaction of a node itself, which may name the trees of the system.
+    /// Like [`Self::submit`], for an internal transaction that may access system trees.
     pub async fn submit_system(&self, request: TxnRequest, term: Option<Term>) -> Answer {
-        let limits = Limits { system_trees: true, ..self.options.limits };
-        self.submit_within(request, term, &limits).await
+        self.submit_as(request, term, true).await
     }
 
-    async fn submit_within(&self, request: TxnRequest, term: Option<Term>, limits: &Limits) -> Answer {
-        let bytes = validate(&request, limits)?;
+    pub(crate) async fn submit_as(&self, request: TxnRequest, term: Option<Term>, system: bool) -> Answer {
+        let limits = Limits { system_trees: system || self.options.limits.system_trees, ..self.options.limits };
+        let bytes = validate(&request, &limits)?;
         self.check_leading(term)?;
         let timeout = self.timeout(&request);
         let deadline = Instant::now() + timeout;
-        ahead::read_ahead(&self.engine, &request, timeout).await?;
+        read_ahead(&self.engine, &request, timeout).await?;
         if !self.inbox.try_reserve(bytes) {
             match timeout_at(deadline, self.inbox.reserve(bytes)).await {
                 Ok(true) => {}
@@ -168,7 +156,7 @@ impl Merger {
             Err(_) => Err(TxnError::unknown(
                 reason::TIMEOUT,
                 format!(
-                    "the transaction has no outcome after {} ms, perhaps for want of a quorum; it may still be committed: \
+                    "the transaction has no outcome after {} ms, perhaps for lack of a quorum; it may still be committed: \
                      read to find out",
                     timeout.as_millis()
                 ),
@@ -186,53 +174,61 @@ impl Merger {
     fn check_leading(&self, term: Option<Term>) -> Result<(), TxnError> {
         match &*self.leadership.borrow() {
             Leadership::Leading { term: leading } if term.is_none_or(|term| term == *leading) => Ok(()),
-            Leadership::Leading { .. } if !self.options.minds_the_term() => Ok(()),
+            Leadership::Leading { .. } if self.options.fail_points().is_set("forwarded_copy_in_later_term") => Ok(()),
             Leadership::Leading { term: leading } => Err(other_term(term, *leading)),
             Leadership::Following { leader, .. } => Err(TxnError::not_leader(leader.as_ref())),
             Leadership::Stopped { why } => Err(consensus_stopped(why)),
         }
     }
 
-    /// Stops the admission of transactions, or lets it go on. What was admitted before still runs: see
-    /// [`Self::drained`].
+    /// Stops or resumes admission. Transactions that were already admitted still run; see [`Self::drained`].
     pub fn freeze(&self, frozen: bool) {
-        self.inbox.freeze(frozen);
+        self.inbox.shared.lock().frozen = frozen;
     }
 
-    /// Whether the admission is stopped.
+    /// Whether admission is stopped.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.inbox.is_frozen()
+        self.inbox.shared.lock().frozen
     }
 
-    /// Waits until nothing waits and nothing is in flight.
+    /// Waits until no transaction is queued or in flight.
     pub async fn drained(&self) {
-        self.inbox.drained().await;
+        loop {
+            let mut idle = std::pin::pin!(self.inbox.idle.notified());
+            // Register before the check, so that no notification is missed.
+            idle.as_mut().enable();
+            if !self.inbox.shared.lock().busy {
+                return;
+            }
+            idle.await;
+        }
     }
 
-    /// Waits until the merger has ended; whether it was asked to. Keeps nothing of the merger.
+    /// Waits until the merger has ended, and returns whether it was asked to. The future does not keep the merger
+    /// alive.
     pub fn ended(&self) -> impl Future<Output = bool> + Send + 'static {
-        let mut ended = self.inbox.ended();
-        // An inbox that is gone was stopped before.
+        let mut ended = self.inbox.ended.subscribe();
+        // A dropped inbox implies a requested stop.
         async move { ended.wait_for(Option::is_some).await.map_or(true, |ended| *ended != Some(false)) }
     }
 
-    /// What was counted so far.
+    /// The current counters.
     #[must_use]
     pub fn stats(&self) -> MergerStats {
         self.counters.read()
     }
 
-    /// Stops the task and waits for its end. Transactions that wait are not committed; those in flight are unknown.
-    /// Takes as long as a batch that is being executed.
+    /// Stops the worker and waits until it has finished its current batch. Queued transactions fail as not committed,
+    /// and those in flight as unknown.
     pub async fn stop(&self) {
         self.inbox.stop();
         let task = self.task.lock().take();
         if let Some(task) = task
             && let Err(panic) = task.await
         {
-            // All its clients were answered by dropping.
-            tracing::error!(%panic, "the merger ended badly");
+            // The panic dropped the reply channels, so no client is left waiting.
+            tracing::error!(%panic, "the merger panicked");
         }
     }
 }
@@ -247,7 +243,7 @@ fn stopping() -> TxnError {
     TxnError::not_committed(reason::STOPPING, "the node is stopping; nothing was changed, send it to another node")
 }
 
-fn consensus_stopped(why: &str) -> TxnError {
+pub(crate) fn consensus_stopped(why: &str) -> TxnError {
     TxnError::not_committed(
         reason::STOPPING,
         format!("the consensus has stopped on this node: {why}; nothing was changed, send it to another node"),
@@ -271,6 +267,215 @@ fn overloaded(timeout: Duration) -> TxnError {
         format!(
             "the queue of transactions was full for {} ms; nothing was changed, send it again, and less at a time",
             timeout.as_millis()
+        ),
+    )
+}
+
+/// A validated transaction in the queue.
+struct Waiting {
+    request: TxnRequest,
+    /// The term named by the node that forwarded it, if any.
+    term: Option<Term>,
+    /// The size reserved in the inbox.
+    bytes: usize,
+    reply: Reply,
+}
+/// The queue between the clients and the worker, which takes all entries at once.
+///
+/// A client reserves its bytes before it pushes, and the worker releases them after execution. The flags share the
+/// queue's lock, so nothing is queued after `freeze(true)` or `close` returns.
+struct Inbox {
+    shared: Mutex<InboxState>,
+    capacity: Semaphore,
+    waker: AtomicWaker,
+    idle: Notify,
+    /// Set when the worker ends: `true` if it was asked to stop.
+    ended: watch::Sender<Option<bool>>,
+    capacity_bytes: usize,
+}
+
+#[derive(Default)]
+struct InboxState {
+    queue: VecDeque<Waiting>,
+    frozen: bool,
+    stopping: bool,
+    /// The merger has ended.
+    closed: bool,
+    /// Whether a transaction was pushed since the worker was last idle.
+    busy: bool,
+}
+
+impl Inbox {
+    fn new(capacity_bytes: usize) -> Self {
+        Self {
+            shared: Mutex::default(),
+            capacity: Semaphore::new(capacity_bytes),
+            waker: AtomicWaker::new(),
+            idle: Notify::new(),
+            ended: watch::Sender::new(None),
+            capacity_bytes,
+        }
+    }
+
+    /// A transaction larger than the queue reserves the whole queue.
+    fn permits(&self, bytes: usize) -> u32 {
+        u32::try_from(bytes.min(self.capacity_bytes)).expect("the queue's bound fits 32 bits")
+    }
+
+    fn try_reserve(&self, bytes: usize) -> bool {
+        self.capacity.try_acquire_many(self.permits(bytes)).map(tokio::sync::SemaphorePermit::forget).is_ok()
+    }
+
+    /// Waits for capacity. Returns `false` if the merger has ended.
+    async fn reserve(&self, bytes: usize) -> bool {
+        self.capacity.acquire_many(self.permits(bytes)).await.map(tokio::sync::SemaphorePermit::forget).is_ok()
+    }
+
+    fn release(&self, bytes: usize) {
+        self.capacity.add_permits(self.permits(bytes) as usize);
+    }
+
+    /// Queues a transaction whose bytes are reserved. Releases them on failure.
+    fn push(&self, waiting: Waiting) -> Result<(), TxnError> {
+        let refused = {
+            let mut shared = self.shared.lock();
+            if shared.stopping || shared.closed {
+                stopping()
+            } else if shared.frozen {
+                TxnError::not_committed(
+                    reason::FROZEN,
+                    "an operator has frozen the writes of this node; nothing was changed, send it again later",
+                )
+            } else {
+                shared.busy = true;
+                shared.queue.push_back(waiting);
+                drop(shared);
+                self.waker.wake();
+                return Ok(());
+            }
+        };
+        self.release(waiting.bytes);
+        Err(refused)
+    }
+
+    fn stop(&self) {
+        self.shared.lock().stopping = true;
+        self.waker.wake();
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.shared.lock().stopping
+    }
+
+    /// Registers the worker's waker. Call this before checking the queue.
+    fn register(&self, waker: &Waker) {
+        self.waker.register(waker);
+    }
+
+    /// Appends all waiting transactions to `queue` and returns whether there were any. If there were none and the
+    /// worker has `nothing_else` to do, signals that it is idle.
+    fn take(&self, queue: &mut VecDeque<Waiting>, nothing_else: bool) -> bool {
+        let mut shared = self.shared.lock();
+        if shared.queue.is_empty() {
+            if nothing_else && std::mem::take(&mut shared.busy) {
+                drop(shared);
+                self.idle.notify_waiters();
+            }
+            return false;
+        }
+        if queue.is_empty() {
+            std::mem::swap(queue, &mut shared.queue);
+        } else {
+            queue.append(&mut shared.queue);
+        }
+        true
+    }
+
+    /// Rejects further pushes and returns the remaining transactions.
+    fn close(&self) -> VecDeque<Waiting> {
+        self.capacity.close();
+        let mut shared = self.shared.lock();
+        shared.closed = true;
+        shared.busy = false;
+        let left = std::mem::take(&mut shared.queue);
+        let asked = shared.stopping;
+        drop(shared);
+        self.ended.send_replace(Some(asked));
+        self.idle.notify_waiters();
+        left
+    }
+}
+
+/// Smaller trees (under 8 MiB) are not worth reading ahead.
+const SMALL_TREE_PAGES: u64 = 1024;
+
+/// Reads the pages that a large delete will free, before the transaction is queued.
+///
+/// To free a page, the leader needs its checksum and the long values that it owns. After a restart these come from
+/// disk, and reading them inside the batch would delay all other transactions. This only warms caches, using short
+/// snapshots on a blocking thread. The batch still reads anything that changes in between.
+///
+/// # Errors
+/// If the request certainly deletes too much for one transaction, or reading exceeds `limit`. Nothing is changed.
+async fn read_ahead(engine: &Engine, request: &TxnRequest, limit: Duration) -> Result<(), TxnError> {
+    let deletes = large_deletes(engine, request);
+    if deletes.is_empty() {
+        return Ok(());
+    }
+    let (engine, end) = (engine.clone(), Instant::now() + limit);
+    let read = move || deletes.iter().try_for_each(|(tree, range)| read_range(&engine, tree, range, end, limit));
+    // A panic has already been logged, and the batch can read the pages itself.
+    let read = tokio::task::spawn_blocking(read).await.unwrap_or(Ok(()));
+    // Only the batch knows which branch runs, and whether a session has an outcome already.
+    let runs_for_certain = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
+    if runs_for_certain { read } else { Ok(()) }
+}
+
+/// The ranges that the request deletes from large trees.
+fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange)> {
+    let ranges = request.operations.iter().chain(&request.otherwise).filter_map(|operation| match &operation.kind {
+        Some(Kind::DeleteRange(delete)) => Some((&delete.tree, KeyRange::from_message(delete.range.as_ref()).ok()?)),
+        Some(Kind::DropTree(drop)) => Some((&drop.tree, KeyRange::all())),
+        _ => None,
+    });
+    let is_large = |tree: &str| {
+        let found = engine.read().tree_info(tree).ok().flatten();
+        found.is_some_and(|found| found.pages >= SMALL_TREE_PAGES)
+    };
+    ranges
+        .filter(|(tree, range)| !range.is_empty() && is_large(tree))
+        .map(|(tree, range)| (tree.clone(), range))
+        .collect()
+}
+
+fn read_range(engine: &Engine, tree: &str, range: &KeyRange, end: Instant, limit: Duration) -> Result<(), TxnError> {
+    // The first pass only measures the size, for which the leaves are enough.
+    for with_values in [false, true] {
+        let (mut next, mut pages) = (Some(range.start().to_vec()), 0);
+        while let Some(start) = next {
+            if Instant::now() >= end {
+                let text = format!("reading what it deletes took longer than {} ms", limit.as_millis());
+                return Err(delete_too_large(reason::TIMEOUT, tree, &text));
+            }
+            // The batch hits the same read error and reports it.
+            let Ok(part) = engine.read().read_part_ahead(tree, &start, range.end(), with_values) else { return Ok(()) };
+            pages += part.0;
+            if pages > MAX_FREED_PAGES {
+                let text = format!("it frees more than {MAX_FREED_PAGES} pages of 8 KiB");
+                return Err(delete_too_large(reason::TXN_TOO_LARGE, tree, &text));
+            }
+            next = part.1;
+        }
+    }
+    Ok(())
+}
+
+fn delete_too_large(word: &'static str, tree: &str, text: &str) -> TxnError {
+    TxnError::invalid(
+        word,
+        format!(
+            "the transaction deletes too much of the tree {tree:?} at once: {text}; nothing was changed; delete it in parts, as \
+             `calamus del` does, or by `Ranges.Split`"
         ),
     )
 }

@@ -1,12 +1,11 @@
-//! Many clients, a consensus that refuses, forgets and deposes by a seed, and a plain map as the judge.
+//! Model test: many clients run against a consensus that randomly refuses proposals, loses them and changes leaders.
 //!
-//! Every writing transaction leaves a mark under a key of its own, and writes its name under one common key. So the
-//! final state shows which transactions were committed and in which order (the marks' versions), and whoever reads the
-//! common key shows which state it saw. Checked is:
-//! - acknowledged is committed, under the txn id that was told; not committed is not there; unknown may be either;
-//! - running the committed ones on a plain map, in their order, gives the same guards, results and final state;
-//! - an answer without an entry shows a committed state: one not older than what was acknowledged before it was asked;
-//! - a follower that executed nothing has the same digest (in `TestConsensus`, after every entry).
+//! Every write sets a mark under its own key, and stores its name under a common key. The versions of the marks give
+//! the commit order, and the common key shows which state a read saw. The test checks that:
+//! - acknowledged transactions are committed under the reported txn id, and "not committed" ones are absent;
+//! - replaying the committed transactions on a plain map gives the same guards, results and final state;
+//! - a read-only answer reflects a committed state that includes every earlier acknowledgement;
+//! - a follower has the same digest after every entry (checked by `TestConsensus`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,11 +31,11 @@ const TXNS_EACH: u64 = 40;
 /// Key to value and version.
 type Map = BTreeMap<String, (Vec<u8>, u64)>;
 
-/// What a transaction was, and what its client was told.
-struct Told {
+/// A transaction and the answer that its client received.
+struct Reported {
     name: String,
     request: TxnRequest,
-    /// The newest txn id that was acknowledged to anybody before it was sent.
+    /// The newest txn id that was acknowledged to any client before this transaction was sent.
     acknowledged_before: u64,
     answer: Answer,
 }
@@ -99,7 +98,7 @@ fn model_guard(map: &Map, guard: &Guard) -> bool {
     }
 }
 
-/// The numbers and texts of a result, comparable with the other side's.
+/// A result in a form that the engine and the model can both produce.
 fn words(result: &OperationResult) -> String {
     format!("{:?}", result.kind)
 }
@@ -113,7 +112,7 @@ fn model_operation(map: &mut Map, txn_id: u64, operation: &Operation) -> String 
     };
     let in_range = |range: &Option<Range>, key: &str| key.starts_with(&text(&range.as_ref().unwrap().prefix));
     let kind = match operation.kind.as_ref().unwrap() {
-        // The marks are looked at in the end, in the engine.
+        // The marks are checked in the engine at the end.
         Kind::Put(put) if put.tree == "marks" => ResultKind::Put(wire::PutResult { previous_version: 0 }),
         Kind::Put(put) => {
             let old = map.insert(text(&put.key), (put.value.to_vec(), txn_id));
@@ -158,25 +157,25 @@ fn model_operation(map: &mut Map, txn_id: u64, operation: &Operation) -> String 
     words(&OperationResult { kind: Some(kind) })
 }
 
-/// Runs a transaction on the map; whether its guards held, and its results.
+/// Runs a transaction on the map. Returns whether its guards held, and its results.
 fn model_txn(map: &mut Map, txn_id: u64, request: &TxnRequest) -> (bool, Vec<String>) {
     let held = request.guards.iter().all(|guard| model_guard(map, guard));
     let operations = if held { &request.operations } else { &request.otherwise };
     (held, operations.iter().map(|operation| model_operation(map, txn_id, operation)).collect())
 }
 
-fn check_results(seed: u64, told: &Told, response: &TxnResponse, map: &mut Map, txn_id: u64) {
-    let (held, results) = model_txn(map, txn_id, &told.request);
+fn check_results(seed: u64, reported: &Reported, response: &TxnResponse, map: &mut Map, txn_id: u64) {
+    let (held, results) = model_txn(map, txn_id, &reported.request);
     let found: Vec<String> = response.results.iter().map(words).collect();
-    assert_eq!((response.guards_held, found), (held, results), "seed {seed}: {} as txn {txn_id}", told.name);
+    assert_eq!((response.guards_held, found), (held, results), "seed {seed}: {} as txn {txn_id}", reported.name);
 }
 
-/// The name under the common key, as the first get of an answer without an entry shows it.
+/// The name under the common key, from the first get of a read-only answer.
 fn last_seen(response: &TxnResponse) -> Option<String> {
     crate::test_requests::value_at(response, 0)
 }
 
-fn judge(seed: u64, consensus: &TestConsensus, told: &[Told]) -> (usize, usize) {
+fn judge(seed: u64, consensus: &TestConsensus, reported: &[Reported]) -> (usize, usize) {
     let read = consensus.engine.read();
     let mut committed: BTreeMap<String, u64> = BTreeMap::new();
     let mut cursor = read.cursor("marks").unwrap().expect("something was committed");
@@ -185,7 +184,7 @@ fn judge(seed: u64, consensus: &TestConsensus, told: &[Told]) -> (usize, usize) 
         committed.insert(text(cursor.key()), cursor.version().0);
         there = cursor.next().unwrap();
     }
-    let by_name: BTreeMap<&str, &Told> = told.iter().map(|told| (&told.name[..], told)).collect();
+    let by_name: BTreeMap<&str, &Reported> = reported.iter().map(|reported| (&reported.name[..], reported)).collect();
     let order: BTreeMap<u64, &str> = committed.iter().map(|(name, txn_id)| (*txn_id, &name[..])).collect();
     assert_eq!(order.len(), committed.len(), "seed {seed}: two transactions of one txn id");
     assert!(order.keys().copied().eq(1..=read.txn_id().0), "seed {seed}: txn ids are consecutive");
@@ -193,34 +192,41 @@ fn judge(seed: u64, consensus: &TestConsensus, told: &[Told]) -> (usize, usize) 
     let (mut map, mut states) = (Map::new(), vec![Map::new()]);
     for (txn_id, name) in &order {
         match by_name.get(name) {
-            Some(told) => match &told.answer {
+            Some(reported) => match &reported.answer {
                 Ok(response) => {
                     assert_eq!(response.txn_id, *txn_id, "seed {seed}: {name}");
-                    check_results(seed, told, response, &mut map, *txn_id);
+                    check_results(seed, reported, response, &mut map, *txn_id);
                 }
                 Err(error) => {
                     assert_eq!(error.outcome, Outcome::Unknown, "seed {seed}: {name} was committed, but: {error}");
-                    model_txn(&mut map, *txn_id, &told.request);
+                    model_txn(&mut map, *txn_id, &reported.request);
                 }
             },
-            // Of the other leader.
+            // The other leader wrote this one.
             None => drop(map.insert("last".to_owned(), (name.as_bytes().to_vec(), *txn_id))),
         }
         states.push(map.clone());
     }
     let mut without_entry = 0;
-    for told in told {
-        let Ok(response) = &told.answer else { continue };
+    for reported in reported {
+        let Ok(response) = &reported.answer else { continue };
         if response.txn_id != 0 {
-            assert_eq!(committed.get(&told.name), Some(&response.txn_id), "seed {seed}: {} was lost", told.name);
+            assert_eq!(
+                committed.get(&reported.name),
+                Some(&response.txn_id),
+                "seed {seed}: {} was lost",
+                reported.name
+            );
             continue;
         }
         without_entry += 1;
         let saw = last_seen(response).map_or(0, |name| {
-            *committed.get(&name).unwrap_or_else(|| panic!("seed {seed}: {} read {name}, never committed", told.name))
+            *committed
+                .get(&name)
+                .unwrap_or_else(|| panic!("seed {seed}: {} read {name}, never committed", reported.name))
         });
-        assert!(saw >= told.acknowledged_before, "seed {seed}: {} read state {saw}, which was old", told.name);
-        check_results(seed, told, response, &mut states[usize::try_from(saw).unwrap()].clone(), 0);
+        assert!(saw >= reported.acknowledged_before, "seed {seed}: {} read state {saw}, which was old", reported.name);
+        check_results(seed, reported, response, &mut states[usize::try_from(saw).unwrap()].clone(), 0);
     }
     assert_eq!(contents(&read), map, "seed {seed}");
     (committed.len(), without_entry)
@@ -237,8 +243,14 @@ fn contents(read: &calamus_engine::ReadTxn) -> Map {
     found
 }
 
-/// One client: sends its transactions one after the other, and again when it may.
-async fn client(merger: Arc<Merger>, seed: u64, number: u64, newest: Arc<AtomicU64>, told: Arc<Mutex<Vec<Told>>>) {
+/// One client. It sends its transactions in sequence and retries when allowed.
+async fn client(
+    merger: Arc<Merger>,
+    seed: u64,
+    number: u64,
+    newest: Arc<AtomicU64>,
+    reported: Arc<Mutex<Vec<Reported>>>,
+) {
     let mut rng = StdRng::seed_from_u64(seed * 1000 + number);
     for count in 0..TXNS_EACH {
         let name = format!("c{number}-{count:03}");
@@ -247,14 +259,14 @@ async fn client(merger: Arc<Merger>, seed: u64, number: u64, newest: Arc<AtomicU
         let answer = merger.submit(request.clone(), None).await;
         match &answer {
             Ok(response) => drop(newest.fetch_max(response.txn_id, Ordering::SeqCst)),
-            // Not to spin while nobody leads here.
+            // Avoid spinning while this node does not lead.
             Err(_) => tokio::task::yield_now().await,
         }
-        told.lock().push(Told { name, request, acknowledged_before, answer });
+        reported.lock().push(Reported { name, request, acknowledged_before, answer });
     }
 }
 
-/// Applies, refuses, forgets and deposes until the clients are done.
+/// Applies entries and injects faults until the clients are done.
 async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicU64) {
     let mut deposed = 0;
     while done.load(Ordering::SeqCst) < CLIENTS {
@@ -284,13 +296,13 @@ async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicU64) 
     }
 }
 
-async fn run(seed: u64, options: MergerOptions) -> (Arc<TestConsensus>, Vec<Told>) {
+async fn run(seed: u64, options: MergerOptions) -> (Arc<TestConsensus>, Vec<Reported>) {
     let consensus = TestConsensus::new();
     let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options));
     consensus.pump(merger.submit(txn(vec![put("t", "last", "start"), put("marks", "start", "")]), None)).await.unwrap();
-    let (newest, told, done) = (Arc::new(AtomicU64::new(1)), Arc::default(), Arc::new(AtomicU64::new(0)));
+    let (newest, reported, done) = (Arc::new(AtomicU64::new(1)), Arc::default(), Arc::new(AtomicU64::new(0)));
     for number in 0..CLIENTS {
-        let client = client(merger.clone(), seed, number, newest.clone(), Arc::clone(&told));
+        let client = client(merger.clone(), seed, number, newest.clone(), Arc::clone(&reported));
         let done = done.clone();
         tokio::spawn(async move {
             client.await;
@@ -300,8 +312,8 @@ async fn run(seed: u64, options: MergerOptions) -> (Arc<TestConsensus>, Vec<Told
     disturb(&consensus, &mut StdRng::seed_from_u64(seed), &done).await;
     merger.stop().await;
     consensus.apply(usize::MAX);
-    let told = std::mem::take(&mut *told.lock());
-    (consensus, told)
+    let reported = std::mem::take(&mut *reported.lock());
+    (consensus, reported)
 }
 
 fn options() -> MergerOptions {
@@ -318,17 +330,20 @@ fn seeds() -> std::ops::Range<u64> {
     first..first + count
 }
 
-/// `CALAMUS_MERGER_SEEDS` and `CALAMUS_MERGER_FIRST_SEED` choose how many, and from where.
+/// `CALAMUS_MERGER_SEEDS` sets the number of seeds and `CALAMUS_MERGER_FIRST_SEED` the first one.
 #[test]
 fn agrees_with_a_plain_map_whatever_the_consensus_does() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (mut committed, mut without_entry, mut failed) = (0, 0, 0);
     for seed in seeds() {
-        let (consensus, told) = runtime.block_on(run(seed, options()));
-        let (c, w) = judge(seed, &consensus, &told);
+        let (consensus, reported) = runtime.block_on(run(seed, options()));
+        let (c, w) = judge(seed, &consensus, &reported);
         committed += c;
         without_entry += w;
-        failed += told.iter().filter(|told| told.answer.is_err()).count();
+        failed += reported.iter().filter(|reported| reported.answer.is_err()).count();
     }
-    assert!(committed > 0 && without_entry > 0 && failed > 0, "{committed} {without_entry} {failed}: too tame");
+    assert!(
+        committed > 0 && without_entry > 0 && failed > 0,
+        "{committed} {without_entry} {failed}: a case never occurred"
+    );
 }

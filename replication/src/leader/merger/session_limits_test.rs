@@ -1,4 +1,4 @@
-//! Sessions: what is bounded, and what ends by itself.
+//! Session limits and expiry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ use crate::test_requests::{add, get, op, put, txn, until};
 #[tokio::test]
 async fn a_large_answer_is_kept_without_its_results() {
     let limits = SessionLimits { answer_bytes: 100, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { sessions: limits, ..options() }).await;
     rig.run(txn(vec![put("t", "long", &"x".repeat(200))])).await.unwrap();
     let request = rig.of(1, 1, txn(vec![add("t", "n", 1), get("t", "long")]));
     let first = rig.run(request.clone()).await.unwrap();
@@ -31,9 +31,9 @@ async fn a_large_answer_is_kept_without_its_results() {
 }
 
 #[tokio::test]
-async fn a_session_stores_a_bounded_amount_and_goes_on_when_answers_have_arrived() {
+async fn a_full_session_continues_once_answers_are_acknowledged() {
     let limits = SessionLimits { stored_bytes: 200, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { sessions: limits, ..options() }).await;
     let mut sequence = 1;
     let error = loop {
         match rig.run(rig.count(sequence)).await {
@@ -50,7 +50,7 @@ async fn a_session_stores_a_bounded_amount_and_goes_on_when_answers_have_arrived
 #[tokio::test]
 async fn the_number_of_sessions_is_bounded() {
     let limits = SessionLimits { sessions: 2, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { sessions: limits, ..options() }).await;
     let second = rig.open(0).await.unwrap();
     is(&rig.open(0).await.unwrap_err(), Outcome::NotCommitted, reason::TOO_MANY_SESSIONS);
     assert!(rig.close(second).await);
@@ -68,15 +68,15 @@ fn clock() -> (Arc<AtomicU64>, WallClock) {
 }
 
 #[tokio::test]
-async fn a_session_that_nobody_uses_expires_by_a_write_of_the_leader() {
+async fn an_idle_session_expires_by_a_write_of_the_leader() {
     let (seconds, clock) = clock();
     let expiry_interval = Duration::from_millis(1);
-    let rig = Rig::with(MergerOptions { uptime: Some(clock), expiry_interval, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { uptime: Some(clock), expiry_interval, ..options() }).await;
     let (used, unused) = (rig.open(60_000).await.unwrap(), rig.open(60_000).await.unwrap());
-    let rig = Rig { session: used, ..rig };
+    let rig = SessionRig { session: used, ..rig };
     rig.run(rig.count(1)).await.unwrap();
     seconds.fetch_add(50, Ordering::SeqCst);
-    // Use refreshes it, and writes nothing for that.
+    // Using a session refreshes it without an extra write.
     let proposals = rig.consensus.proposals_so_far();
     assert!(!rig.run(rig.gated(2)).await.unwrap().guards_held);
     assert_eq!(rig.consensus.proposals_so_far(), proposals);
@@ -85,11 +85,11 @@ async fn a_session_that_nobody_uses_expires_by_a_write_of_the_leader() {
         until(|| rig.merger.stats().expired_sessions == 1).await;
     };
     rig.consensus.pump(expired).await;
-    assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 1, "the one in use is there");
-    let rig = Rig { session: unused, ..rig };
+    assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 1, "the active session survives");
+    let rig = SessionRig { session: unused, ..rig };
     is(&rig.run(rig.count(1)).await.unwrap_err(), Outcome::Unknown, reason::NO_SUCH_SESSION);
-    // At the beginning of a term each is as good as just used.
-    let rig = Rig { session: used, ..rig };
+    // A new term resets all idle times.
+    let rig = SessionRig { session: used, ..rig };
     seconds.fetch_add(59, Ordering::SeqCst);
     rig.other_leader(|_| {});
     rig.run(rig.count(1)).await.unwrap();
@@ -101,10 +101,10 @@ async fn a_session_that_nobody_uses_expires_by_a_write_of_the_leader() {
 }
 
 #[tokio::test]
-async fn a_session_of_before_a_restore_is_removed_and_takes_nobodys_room() {
+async fn a_session_from_before_a_restore_is_removed_and_frees_its_slot() {
     let (_, clock) = clock();
     let sessions = SessionLimits { sessions: 2, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions {
+    let rig = SessionRig::with(MergerOptions {
         uptime: Some(clock),
         expiry_interval: Duration::from_millis(1),
         sessions,
@@ -116,20 +116,20 @@ async fn a_session_of_before_a_restore_is_removed_and_takes_nobodys_room() {
     let (key, value) = (foreign.key().to_vec().into(), record.encode().to_vec().into());
     let kept = txn(vec![op(Kind::Put(Put { tree: TREE.to_owned(), key, value, tree_must_exist: false }))]);
     rig.consensus.pump(rig.merger.submit_system(kept, None)).await.unwrap();
-    // Who leads next lists them anew.
+    // The next leader lists the sessions again.
     rig.other_leader(|_| {});
     rig.consensus.pump(async { until(|| rig.merger.stats().expired_sessions == 1).await }).await;
-    rig.open(60_000).await.expect("there is room for a second one");
-    let error = rig.open(60_000).await.expect_err("and for no third one");
+    rig.open(60_000).await.expect("a second session fits");
+    let error = rig.open(60_000).await.expect_err("a third does not");
     assert_eq!(error.reason, reason::TOO_MANY_SESSIONS);
 }
 
-/// What was told in a session is forgotten with it: however it went, and not before its removal is applied.
+/// Remembered answers are forgotten with their session, but only once its removal is applied.
 #[tokio::test]
-async fn answers_of_sessions_that_are_gone_take_no_room_and_those_of_others_stay() {
+async fn only_the_answers_of_removed_sessions_are_forgotten() {
     let (seconds, clock) = clock();
     let expiry_interval = Duration::from_millis(1);
-    let rig = Rig::with(MergerOptions { uptime: Some(clock), expiry_interval, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { uptime: Some(clock), expiry_interval, ..options() }).await;
     let remembered = || rig.merger.stats().remembered;
     assert!(!rig.run(rig.gated(1)).await.unwrap().guards_held);
     rig.run(txn(vec![put("t", "gate", "1")])).await.unwrap();
@@ -143,14 +143,14 @@ async fn answers_of_sessions_that_are_gone_take_no_room_and_those_of_others_stay
     let (merger, request) = (rig.merger.clone(), close());
     let closing = tokio::spawn(async move { merger.submit_system(request, None).await });
     rig.consensus.proposals(proposals + 1).await;
-    // Another one expires: so it was looked at all sessions meanwhile.
+    // Another session expires, which proves that an expiry pass has run.
     seconds.fetch_add(61, Ordering::SeqCst);
     until(|| rig.merger.stats().expired_sessions == 1).await;
     rig.consensus.tell_refusals();
     closing.await.unwrap().unwrap_err();
-    assert!(!rig.run(rig.gated(1)).await.unwrap().guards_held, "what was told is told again");
+    assert!(!rig.run(rig.gated(1)).await.unwrap().guards_held, "the remembered answer is repeated");
 
-    // The outcome of its removal is not known, and it is applied.
+    // The removal is applied, although its outcome is reported as unknown.
     assert_eq!(remembered(), 1);
     rig.consensus.script(&[Fate::UnknownInLog]);
     let error = rig.consensus.pump(rig.merger.submit_system(close(), None)).await.unwrap_err();
@@ -163,13 +163,14 @@ async fn answers_of_sessions_that_are_gone_take_no_room_and_those_of_others_stay
 async fn a_wrong_wall_clock_neither_ends_a_session_nor_keeps_one() {
     let ((wall, wall_clock), (seconds, uptime)) = (clock(), clock());
     let expiry_interval = Duration::from_millis(1);
-    let rig = Rig::with(MergerOptions { clock: wall_clock, uptime: Some(uptime), expiry_interval, ..options() }).await;
+    let rig =
+        SessionRig::with(MergerOptions { clock: wall_clock, uptime: Some(uptime), expiry_interval, ..options() }).await;
     for (round, shown) in [(1, 40_000_000), (2, 1_000)] {
         rig.open(60_000).await.unwrap();
         wall.store(shown, Ordering::SeqCst);
         seconds.fetch_add(61, Ordering::SeqCst);
         rig.consensus.pump(until(|| rig.merger.stats().expired_sessions == round)).await;
-        rig.run(rig.count(round)).await.expect("the session of an hour lives");
+        rig.run(rig.count(round)).await.expect("the one-hour session survives");
         assert_eq!(rig.consensus.engine.applied().wall_time_micros, shown * 1_000_000);
     }
 }
@@ -177,7 +178,7 @@ async fn a_wrong_wall_clock_neither_ends_a_session_nor_keeps_one() {
 #[tokio::test]
 async fn a_full_session_still_runs_the_sequence_that_the_others_have_overtaken() {
     let limits = SessionLimits { stored_bytes: 1, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { sessions: limits, ..options() }).await;
     rig.run(rig.count(2)).await.unwrap();
     is(&rig.run(rig.count(3)).await.unwrap_err(), Outcome::NotCommitted, reason::SESSION_FULL);
     assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 2);

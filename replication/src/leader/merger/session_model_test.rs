@@ -1,10 +1,11 @@
-//! Many clients with sessions, over a consensus that refuses, forgets and deposes by a seed. Copies of what they send come
-//! again: as forwarded, in the term of before, at any time; and the clients' own, of which they lost the answers, even after
-//! they were told. Each client keeps to the rules of `sessions` about what it believes.
+//! Model test of sessions, over a consensus that randomly refuses proposals, loses them and changes leaders.
 //!
-//! Each transaction adds 1 to its client's counter and leaves a mark of its own; some have guards that hold only at times.
-//! The judge is what was told: the counter is the number of those that were told to be committed, each was told another
-//! value of it, and the marks are there of exactly these.
+//! Forwarded copies are redelivered at random times with their original term. Copies whose answers were lost may arrive
+//! even after the final outcome. Each client follows the rules in `sessions`.
+//!
+//! Each transaction increments its client's counter and sets its own mark, and some have guards that hold only at
+//! times. In the end, the counter and the marks must match exactly the transactions reported as committed, and each of
+//! those must have seen a different counter value.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,12 +32,12 @@ use crate::test_requests::{add, exists, op, put, txn};
 
 const CLIENTS: usize = 5;
 const TXNS_EACH: u64 = 40;
-/// A copy comes so many turns of the runtime late, at most.
+/// The maximum delay of a copy, in turns of the runtime.
 const LATE: usize = 300;
 
-/// What one client was told.
+/// The outcomes reported to one client.
 #[derive(Default)]
-struct Told {
+struct SessionReport {
     counted: BTreeSet<i64>,
     marks: BTreeSet<String>,
     not_committed: usize,
@@ -49,9 +50,9 @@ struct SessionClient {
     number: usize,
     session: u64,
     rng: StdRng,
-    /// Copies that come late.
+    /// Delayed copies.
     late: Arc<Mutex<Vec<JoinHandle<()>>>>,
-    told: Told,
+    reported: SessionReport,
 }
 
 impl SessionClient {
@@ -60,7 +61,7 @@ impl SessionClient {
         let mut answer = self.merger.submit_system(request, None).await.ok()?;
         match answer.results.remove(0).kind {
             Some(ResultKind::Session(result)) => result.kind,
-            other => panic!("not of a session: {other:?}"),
+            other => panic!("not a session result: {other:?}"),
         }
     }
 
@@ -80,14 +81,14 @@ impl SessionClient {
         loop {
             let request = ResolveRequest { transaction: Some(named) };
             if let Some(SessionResultKind::Resolve(resolved)) = self.system(SessionKind::Resolve(request)).await {
-                self.told.resolved += 1;
+                self.reported.resolved += 1;
                 return resolved.committed;
             }
             tokio::task::yield_now().await;
         }
     }
 
-    /// A copy that comes at some time; nobody hears its answer.
+    /// Delivers a copy after a random delay and discards its answer.
     fn come_late(&mut self, request: &TxnRequest, term: Option<Term>) {
         let (merger, request, turns) = (self.merger.clone(), request.clone(), self.rng.random_range(0..LATE));
         self.late.lock().push(tokio::spawn(async move {
@@ -98,7 +99,7 @@ impl SessionClient {
         }));
     }
 
-    /// Sends until the outcome is certain for ever. The answer, if it is committed.
+    /// Retries until the outcome is final. Returns the answer if the transaction is committed.
     async fn run(&mut self, request: &TxnRequest) -> Option<TxnResponse> {
         let named = request.session.expect("of a session");
         let mut lost = false;
@@ -106,11 +107,11 @@ impl SessionClient {
             let term = self.consensus.leadership().borrow().leading();
             let forwarded = term.filter(|_| self.rng.random());
             if forwarded.is_some() && self.rng.random_bool(0.3) {
-                // What another node has forwarded, the network delivers again.
+                // The network duplicates a forwarded copy.
                 self.come_late(request, forwarded);
             }
             if self.rng.random_bool(0.2) {
-                // A copy of its own, whose answer is lost.
+                // The answer to a direct copy is lost.
                 self.come_late(request, None);
                 lost = true;
                 continue;
@@ -128,7 +129,7 @@ impl SessionClient {
         }
     }
 
-    async fn live(mut self) -> Told {
+    async fn live(mut self) -> SessionReport {
         self.open().await;
         for sequence in 1..=TXNS_EACH {
             let mark = format!("{}-{sequence}", self.number);
@@ -139,24 +140,24 @@ impl SessionClient {
             match self.run(&request).await {
                 Some(response) => {
                     let Some(ResultKind::Add(added)) = response.results[0].kind else { panic!("an add comes first") };
-                    assert!(self.told.counted.insert(added.value), "{} was told twice", added.value);
-                    self.told.marks.insert(mark);
+                    assert!(self.reported.counted.insert(added.value), "{} was reported twice", added.value);
+                    self.reported.marks.insert(mark);
                 }
-                None => self.told.not_committed += 1,
+                None => self.reported.not_committed += 1,
             }
             if self.rng.random_bool(0.1) {
                 // Long after the answer.
                 self.come_late(&request, self.consensus.leadership().borrow().leading());
             }
         }
-        self.told
+        self.reported
     }
 }
 
-/// Counts a client that has ended, also one that found something and panicked.
-struct Done(Arc<AtomicUsize>);
+/// Counts a client as finished, even if it panics.
+struct FinishedTxn(Arc<AtomicUsize>);
 
-impl Drop for Done {
+impl Drop for FinishedTxn {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
@@ -190,7 +191,7 @@ async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicUsize
     }
 }
 
-/// Lives a life; returns how many were told to be committed, not committed, and resolved, and what differs.
+/// Runs one seed. Returns the numbers of committed, not committed and resolved transactions, or the discrepancy.
 async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize), String> {
     let consensus = TestConsensus::new();
     let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options));
@@ -204,34 +205,38 @@ async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize)
                 session: 0,
                 rng: StdRng::seed_from_u64(seed * 1000 + number as u64),
                 late: Arc::clone(&late),
-                told: Told::default(),
+                reported: SessionReport::default(),
             };
             let done = done.clone();
             tokio::spawn(async move {
-                let _done = Done(done);
+                let _done = FinishedTxn(done);
                 client.live().await
             })
         })
         .collect();
     disturb(&consensus, &mut StdRng::seed_from_u64(seed), &done).await;
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for client in clients {
-        told.push(client.await.map_err(|panic| format!("seed {seed}: {panic}"))?);
+        reported.push(client.await.map_err(|panic| format!("seed {seed}: {panic}"))?);
     }
-    // What is still under way arrives, at a leader that takes all of it.
+    // Deliver the remaining copies to a leader that accepts every proposal.
     consensus.lead();
     let late = std::mem::take(&mut *late.lock());
     consensus.pump(futures::future::join_all(late)).await;
     merger.stop().await;
     consensus.apply(usize::MAX);
-    judge(&consensus, &told).map_err(|what| format!("seed {seed}: {what}"))?;
-    let sum = |of: fn(&Told) -> usize| told.iter().map(of).sum();
-    Ok((sum(|told| told.marks.len()), sum(|told| told.not_committed), sum(|told| told.resolved)))
+    judge(&consensus, &reported).map_err(|what| format!("seed {seed}: {what}"))?;
+    let sum = |of: fn(&SessionReport) -> usize| reported.iter().map(of).sum();
+    Ok((
+        sum(|reported| reported.marks.len()),
+        sum(|reported| reported.not_committed),
+        sum(|reported| reported.resolved),
+    ))
 }
 
-fn judge(consensus: &TestConsensus, told: &[Told]) -> Result<(), String> {
+fn judge(consensus: &TestConsensus, reported: &[SessionReport]) -> Result<(), String> {
     let read = consensus.engine.read();
-    for (number, told) in told.iter().enumerate() {
+    for (number, reported) in reported.iter().enumerate() {
         let prefix = format!("{number}-");
         let mut found = BTreeSet::new();
         let mut cursor = read.cursor("marks").unwrap().expect("something was committed");
@@ -240,15 +245,15 @@ fn judge(consensus: &TestConsensus, told: &[Told]) -> Result<(), String> {
             found.insert(String::from_utf8(cursor.key().to_vec()).unwrap());
             there = cursor.next().unwrap();
         }
-        let applied: Vec<_> = found.difference(&told.marks).collect();
-        let lost: Vec<_> = told.marks.difference(&found).collect();
+        let applied: Vec<_> = found.difference(&reported.marks).collect();
+        let lost: Vec<_> = reported.marks.difference(&found).collect();
         let counter = read.get("t", format!("n{number}").as_bytes()).unwrap();
         let counted =
             counter.map_or(0, |entry| i64::from_le_bytes(entry.value.to_vec().unwrap().try_into().expect("8 bytes")));
-        if !applied.is_empty() || !lost.is_empty() || counted != told.marks.len() as i64 {
+        if !applied.is_empty() || !lost.is_empty() || counted != reported.marks.len() as i64 {
             return Err(format!(
-                "client {number}: applied and told not to be: {applied:?}; lost: {lost:?}; {counted} runs of {} told",
-                told.marks.len()
+                "client {number}: applied and reported as not committed: {applied:?}; lost: {lost:?}; {counted} runs of {} reported",
+                reported.marks.len()
             ));
         }
     }
@@ -276,32 +281,32 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// `CALAMUS_MERGER_SEEDS` and `CALAMUS_MERGER_FIRST_SEED` choose how many, and from where.
+/// `CALAMUS_MERGER_SEEDS` sets the number of seeds and `CALAMUS_MERGER_FIRST_SEED` the first one.
 #[test]
-fn nothing_runs_twice_or_after_it_was_told_that_it_never_will() {
+fn nothing_runs_twice_or_after_a_final_rejection() {
     let mut sums = (0, 0, 0);
     for seed in seeds() {
         let (committed, not, resolved) = block_on(life(seed, options())).unwrap();
         sums = (sums.0 + committed, sums.1 + not, sums.2 + resolved);
     }
-    assert!(sums.0 > 0 && sums.1 > 0 && sums.2 > 0, "{sums:?}: too tame");
+    assert!(sums.0 > 0 && sums.1 > 0 && sums.2 > 0, "{sums:?}: a case never occurred");
 }
 
-/// A life that finds the planted faults, among a few.
+/// Asserts that one of a few seeds detects the injected fault.
 #[cfg(feature = "mutants")]
-fn is_found(mutants: super::Mutants) {
-    let found = (0..40).find_map(|seed| block_on(life(seed, MergerOptions { mutants, ..options() })).err());
-    eprintln!("{}", found.expect("a planted fault was not found in 40 lives"));
+fn is_found(fail_points: calamus_engine::replica::FailPoints) {
+    let found = (0..40).find_map(|seed| block_on(life(seed, MergerOptions { fail_points, ..options() })).err());
+    eprintln!("{}", found.expect("40 seeds did not detect the injected fault"));
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_result_that_is_not_in_the_batch_is_found() {
-    is_found(super::Mutants { session_result_not_in_batch: true, ..Default::default() });
+    is_found(calamus_engine::replica::FailPoints::new("session_result_not_in_batch"));
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_forwarded_copy_in_a_later_term_is_found() {
-    is_found(super::Mutants { forwarded_copy_in_later_term: true, ..Default::default() });
+    is_found(calamus_engine::replica::FailPoints::new("forwarded_copy_in_later_term"));
 }

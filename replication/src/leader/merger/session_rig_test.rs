@@ -1,4 +1,4 @@
-//! What the tests of sessions share: a merger over a scripted consensus, with a session.
+//! The fixture of the session tests: a merger over a scripted consensus.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::error::{Outcome, TxnError};
 use crate::leader::sessions::layout::{SessionId, TREE};
 use crate::test_requests::{add, exists, get, op, put, txn, value_at};
 
-/// A merger, and a session of it.
-pub(super) struct Rig {
+/// A merger with one open session.
+pub(super) struct SessionRig {
     pub(super) consensus: Arc<TestConsensus>,
     pub(super) merger: Arc<Merger>,
     pub(super) session: u64,
@@ -38,11 +38,11 @@ pub(super) fn operation(kind: SessionKind) -> TxnRequest {
 pub(super) fn result(answer: Answer) -> Result<SessionResultKind, TxnError> {
     match answer?.results.remove(0).kind {
         Some(ResultKind::Session(result)) => Ok(result.kind.expect("a kind")),
-        other => panic!("not of a session: {other:?}"),
+        other => panic!("not a session result: {other:?}"),
     }
 }
 
-/// What an add at the first place has come to.
+/// The result of the `add` that is the first operation.
 pub(super) fn added(response: &TxnResponse) -> i64 {
     match &response.results[0].kind {
         Some(ResultKind::Add(add)) => add.value,
@@ -50,7 +50,7 @@ pub(super) fn added(response: &TxnResponse) -> i64 {
     }
 }
 
-impl Rig {
+impl SessionRig {
     pub(super) async fn new() -> Self {
         Self::with(options()).await
     }
@@ -68,12 +68,12 @@ impl Rig {
         self.consensus.pump(self.merger.submit(request, None)).await
     }
 
-    /// What needs no entry, or gets no outcome.
+    /// Submits a request that needs no log entry or gets no outcome.
     pub(super) async fn run_without_applying(&self, request: TxnRequest) -> Answer {
         crate::test_requests::within(self.merger.submit(request, None)).await
     }
 
-    /// Without anything being applied.
+    /// Submits a request without applying any entry.
     pub(super) fn client(&self, request: TxnRequest, term: Option<Term>) -> JoinHandle<Answer> {
         let merger = self.merger.clone();
         tokio::spawn(async move { merger.submit(request, term).await })
@@ -109,12 +109,12 @@ impl Rig {
         TxnRequest { session: Some(TxnSession { id: self.session, sequence, lowest_unanswered }), ..request }
     }
 
-    /// Adds 1 to a counter, as this sequence.
+    /// A transaction with this sequence that increments a counter.
     pub(super) fn count(&self, sequence: u64) -> TxnRequest {
         self.of(sequence, 1, txn(vec![add("t", "n", 1)]))
     }
 
-    /// Writes `k`, if `gate` is there.
+    /// A transaction that writes `k` if `gate` exists.
     pub(super) fn gated(&self, sequence: u64) -> TxnRequest {
         self.of(sequence, 1, TxnRequest { guards: vec![exists("t", "gate", true)], ..txn(vec![put("t", "k", "1")]) })
     }
@@ -127,13 +127,13 @@ impl Rig {
         value_at(&self.run(txn(vec![get("t", key)])).await.unwrap(), 0)
     }
 
-    /// Another node leads, writes, and this one leads again, in a later term.
+    /// Lets another node lead and write, then makes this node the leader of a later term.
     pub(super) fn other_leader(&self, writes: impl FnOnce(&mut calamus_engine::Batch)) -> Term {
         self.consensus.depose(0, false, writes);
         self.consensus.lead()
     }
 
-    /// The sequences of which an outcome is stored.
+    /// The sequences that have a stored outcome.
     pub(super) fn stored(&self) -> Vec<u64> {
         let read = self.consensus.engine.read();
         let mut cursor = read.cursor(TREE).unwrap().unwrap();

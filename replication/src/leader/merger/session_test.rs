@@ -1,4 +1,4 @@
-//! Sessions, step by step: what becomes of copies that come again, late, elsewhere, and after everything else.
+//! Scripted session scenarios with repeated, delayed and forwarded copies.
 
 use calamus_engine::ids::Term;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
@@ -13,14 +13,14 @@ use crate::test_requests::{add, exists, get, put, txn, until};
 
 #[tokio::test]
 async fn a_repeated_sequence_gets_the_first_answer_and_runs_once() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     let first = rig.run(rig.count(1)).await.unwrap();
     assert_eq!((added(&first), first.txn_id > 0), (1, true));
     for _ in 0..3 {
         assert_eq!(rig.run(rig.count(1)).await.unwrap(), first);
     }
     assert_eq!(rig.counted().await, 1);
-    // Also by a leader that remembers nothing.
+    // A new leader gives the same answer.
     rig.other_leader(|_| {});
     assert_eq!(rig.run(rig.count(1)).await.unwrap(), first);
     assert_eq!(rig.counted().await, 1);
@@ -28,22 +28,22 @@ async fn a_repeated_sequence_gets_the_first_answer_and_runs_once() {
 
 #[tokio::test]
 async fn a_copy_that_arrives_while_the_first_is_staged_waits_for_it() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     let proposals = rig.consensus.proposals_so_far();
     let first = rig.client(rig.count(1), None);
     rig.consensus.proposals(proposals + 1).await;
     let rounds = rig.consensus.rounds_so_far();
     let copy = rig.client(rig.count(1), None);
     rig.consensus.rounds(rounds + 1).await;
-    assert!(!copy.is_finished(), "its round has succeeded, and what it saw is not committed");
+    assert!(!copy.is_finished(), "the round has succeeded, but the first copy is not committed");
     rig.consensus.apply(1);
     assert_eq!(copy.await.unwrap().unwrap(), first.await.unwrap().unwrap());
-    assert_eq!(rig.consensus.proposals_so_far(), proposals + 1, "a repeated question costs no entry");
+    assert_eq!(rig.consensus.proposals_so_far(), proposals + 1, "a retry needs no log entry");
 }
 
 #[tokio::test]
 async fn two_copies_in_one_batch_run_once() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     let holds = rig.client(txn(vec![put("t", "other", "1")]), None);
     let proposals = rig.consensus.proposals_so_far();
     rig.consensus.proposals(proposals.max(1)).await;
@@ -57,8 +57,8 @@ async fn two_copies_in_one_batch_run_once() {
 }
 
 #[tokio::test]
-async fn who_waits_for_a_staged_copy_that_is_lost_learns_that_the_outcome_is_unknown() {
-    let rig = Rig::new().await;
+async fn a_retry_that_waits_for_a_lost_batch_is_unknown() {
+    let rig = SessionRig::new().await;
     let proposals = rig.consensus.proposals_so_far();
     let first = rig.client(rig.count(1), None);
     rig.consensus.proposals(proposals + 1).await;
@@ -71,8 +71,8 @@ async fn who_waits_for_a_staged_copy_that_is_lost_learns_that_the_outcome_is_unk
 }
 
 #[tokio::test]
-async fn what_was_refused_runs_when_it_is_sent_again() {
-    let rig = Rig::new().await;
+async fn a_refused_transaction_runs_when_it_is_retried() {
+    let rig = SessionRig::new().await;
     rig.consensus.script(&[Fate::Refuse]);
     let error = rig.run(rig.count(1)).await.unwrap_err();
     assert_eq!((error.outcome, error.retryable), (Outcome::NotCommitted, true));
@@ -80,23 +80,23 @@ async fn what_was_refused_runs_when_it_is_sent_again() {
     assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 1);
 }
 
-/// Fails with the planted fault `forwarded_copy_in_later_term`.
-async fn forwarded_copy_in_a_later_term(rig: &Rig) -> Answer {
-    // The guard does not hold, and the client is told so: nothing was changed.
+/// Fails with the injected fault `forwarded_copy_in_later_term`.
+async fn forwarded_copy_in_a_later_term(rig: &SessionRig) -> Answer {
+    // The guard fails, and the client learns that nothing was changed.
     let gated = rig.gated(1);
-    let told = rig.consensus.pump(rig.merger.submit(gated.clone(), Some(Term(1)))).await.unwrap();
-    assert_eq!((told.guards_held, told.txn_id), (false, 0));
-    // The guard holds from here on, and the leader remembers nothing of what was told.
+    let answer = rig.consensus.pump(rig.merger.submit(gated.clone(), Some(Term(1)))).await.unwrap();
+    assert_eq!((answer.guards_held, answer.txn_id), (false, 0));
+    // From now on the guard holds, and the leader has forgotten its answer.
     rig.other_leader(|batch| {
         batch.put("t", b"gate", b"").unwrap();
     });
-    // What the network kept of the copy arrives.
+    // A network duplicate of the copy arrives.
     rig.consensus.pump(rig.merger.submit(gated, Some(Term(1)))).await
 }
 
 #[tokio::test]
 async fn a_forwarded_copy_that_arrives_in_a_later_term_is_refused() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     let late = forwarded_copy_in_a_later_term(&rig).await.unwrap_err();
     is(&late, Outcome::NotCommitted, reason::NOT_LEADER);
     assert_eq!(rig.value("k").await, None);
@@ -104,85 +104,85 @@ async fn a_forwarded_copy_that_arrives_in_a_later_term_is_refused() {
 
 #[cfg(feature = "mutants")]
 #[tokio::test]
-async fn the_planted_fault_runs_a_forwarded_copy_in_a_later_term() {
-    let mutants = super::Mutants { forwarded_copy_in_later_term: true, ..Default::default() };
-    let rig = Rig::with(MergerOptions { mutants, ..options() }).await;
+async fn the_injected_fault_runs_a_forwarded_copy_in_a_later_term() {
+    let fail_points = calamus_engine::replica::FailPoints::new("forwarded_copy_in_later_term");
+    let rig = SessionRig::with(MergerOptions { fail_points, ..options() }).await;
     assert!(forwarded_copy_in_a_later_term(&rig).await.is_ok_and(|answer| answer.guards_held));
     assert_eq!(rig.value("k").await.as_deref(), Some("1"), "or the test above proves nothing");
 }
 
-/// Fails with the planted fault `session_result_not_in_batch`.
-async fn retry_after_all_memory_is_gone(rig: &Rig) -> i64 {
+/// Fails with the injected fault `session_result_not_in_batch`.
+async fn retry_after_all_memory_is_gone(rig: &SessionRig) -> i64 {
     assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 1);
-    // The answer is lost on its way, and the leader with all that it remembered.
+    // The answer is lost, and so is the leader's memory.
     rig.other_leader(|_| {});
     rig.run(rig.count(1)).await.unwrap();
     rig.counted().await
 }
 
 #[tokio::test]
-async fn an_outcome_is_committed_with_what_it_is_of() {
-    let rig = Rig::new().await;
+async fn an_outcome_is_committed_with_its_transaction() {
+    let rig = SessionRig::new().await;
     assert_eq!(retry_after_all_memory_is_gone(&rig).await, 1);
 }
 
 #[cfg(feature = "mutants")]
 #[tokio::test]
-async fn the_planted_fault_loses_an_outcome_and_runs_twice() {
-    let mutants = super::Mutants { session_result_not_in_batch: true, ..Default::default() };
-    let rig = Rig::with(MergerOptions { mutants, ..options() }).await;
+async fn the_injected_fault_loses_an_outcome_and_runs_twice() {
+    let fail_points = calamus_engine::replica::FailPoints::new("session_result_not_in_batch");
+    let rig = SessionRig::with(MergerOptions { fail_points, ..options() }).await;
     assert_eq!(retry_after_all_memory_is_gone(&rig).await, 2, "or the test above proves nothing");
 }
 
-/// Fails with the planted fault `failed_guard_from_staged_state`.
-async fn guard_on_what_is_never_committed(rig: &Rig) -> bool {
+/// Fails with the injected fault `failed_guard_from_staged_state`.
+async fn guard_on_what_is_never_committed(rig: &SessionRig) -> bool {
     let proposals = rig.consensus.proposals_so_far();
     let lost = rig.client(txn(vec![put("t", "gone", "1")]), None);
     rig.consensus.proposals(proposals + 1).await;
-    // It must not hold if the key is there; it is there only in the staged state.
+    // The guard requires that the key is absent. The key exists only in the staged state.
     let request = TxnRequest { guards: vec![exists("t", "gone", false)], ..txn(vec![put("t", "k", "1")]) };
-    let told = rig.client(rig.of(1, 1, request), None);
-    until(|| rig.merger.stats().held == 1 || told.is_finished()).await;
+    let answer = rig.client(rig.of(1, 1, request), None);
+    until(|| rig.merger.stats().held == 1 || answer.is_finished()).await;
     rig.other_leader(|_| {});
     assert_eq!(lost.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
     assert_eq!(rig.value("gone").await, None);
-    // Whether the client was told of guards that failed, for a key that never was.
-    told.await.unwrap().is_ok()
+    // Returns whether the client saw the guard fail because of an uncommitted key.
+    answer.await.unwrap().is_ok()
 }
 
 #[tokio::test]
-async fn guards_that_fail_on_staged_state_alone_are_not_told() {
-    let rig = Rig::new().await;
+async fn a_guard_failure_on_uncommitted_state_is_not_reported() {
+    let rig = SessionRig::new().await;
     assert!(!guard_on_what_is_never_committed(&rig).await);
 }
 
 #[cfg(feature = "mutants")]
 #[tokio::test]
-async fn the_planted_fault_tells_of_guards_that_failed_for_what_never_was() {
-    let mutants = super::Mutants { failed_guard_from_staged_state: true, ..Default::default() };
-    let rig = Rig::with(MergerOptions { mutants, ..options() }).await;
+async fn the_injected_fault_reports_a_guard_failure_on_uncommitted_state() {
+    let fail_points = calamus_engine::replica::FailPoints::new("failed_guard_from_staged_state");
+    let rig = SessionRig::with(MergerOptions { fail_points, ..options() }).await;
     assert!(guard_on_what_is_never_committed(&rig).await, "or the test above proves nothing");
 }
 
 #[tokio::test]
 async fn an_answer_without_an_entry_is_given_again_in_the_same_term() {
-    let rig = Rig::new().await;
-    let told = rig.run(rig.gated(1)).await.unwrap();
-    assert!(!told.guards_held);
+    let rig = SessionRig::new().await;
+    let answer = rig.run(rig.gated(1)).await.unwrap();
+    assert!(!answer.guards_held);
     let wrong = rig.of(2, 1, txn(vec![put("t", "x", "1"), add("t", "warm", 1)]));
     let error = rig.run(wrong.clone()).await.unwrap_err();
     is(&error, Outcome::NotCommitted, reason::NOT_AN_INTEGER);
-    // Both would do something else now.
+    // Both would have a different result now.
     rig.run(txn(vec![put("t", "gate", ""), crate::test_requests::delete("t", "warm")])).await.unwrap();
-    assert_eq!(rig.run(rig.gated(1)).await.unwrap(), told);
+    assert_eq!(rig.run(rig.gated(1)).await.unwrap(), answer);
     assert_eq!(rig.run(wrong).await.unwrap_err(), error);
     assert_eq!((rig.value("k").await, rig.value("x").await), (None, None));
     assert!(rig.stored().is_empty(), "and it costs no entry");
 }
 
 #[tokio::test]
-async fn what_was_told_counts_when_a_chain_breaks_within_the_term() {
-    let rig = Rig::new().await;
+async fn remembered_answers_survive_a_broken_chain() {
+    let rig = SessionRig::new().await;
     assert!(!rig.run(rig.gated(1)).await.unwrap().guards_held);
     rig.consensus.script(&[Fate::Refuse]);
     rig.run(txn(vec![put("t", "other", "1")])).await.unwrap_err();
@@ -192,7 +192,7 @@ async fn what_was_told_counts_when_a_chain_breaks_within_the_term() {
 
 #[tokio::test]
 async fn an_answer_that_is_not_confirmed_is_not_remembered() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     rig.consensus.script(&[Fate::RefuseLate]);
     let proposals = rig.consensus.proposals_so_far();
     let refused = rig.client(txn(vec![put("t", "gone", "1")]), None);
@@ -208,16 +208,16 @@ async fn an_answer_that_is_not_confirmed_is_not_remembered() {
     let error = first.await.unwrap().unwrap_err();
     assert_eq!((error.outcome, error.retryable), (Outcome::NotCommitted, true));
     assert_eq!(copy.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
-    assert!(rig.run(request).await.unwrap().guards_held, "it is evaluated anew");
+    assert!(rig.run(request).await.unwrap().guards_held, "it is evaluated again");
 }
 
 #[tokio::test]
-async fn a_copy_of_the_clients_own_that_arrives_after_a_resolve_never_runs() {
-    let rig = Rig::new().await;
-    // The copy lies in a node that is frozen and names no term. The client gives it up.
+async fn a_direct_copy_that_arrives_after_a_resolve_never_runs() {
+    let rig = SessionRig::new().await;
+    // The copy is stuck in a stalled node and names no term. The client resolves the transaction.
     assert_eq!(rig.resolve(1).await.unwrap(), None);
     is(&rig.run(rig.count(1)).await.unwrap_err(), Outcome::NotCommitted, reason::RESOLVED);
-    // The node goes on, and leads: it remembers nothing.
+    // That node resumes and becomes the leader, with no remembered answers.
     rig.other_leader(|_| {});
     is(&rig.run(rig.count(1)).await.unwrap_err(), Outcome::NotCommitted, reason::RESOLVED);
     assert_eq!(rig.resolve(1).await.unwrap(), None);
@@ -225,8 +225,8 @@ async fn a_copy_of_the_clients_own_that_arrives_after_a_resolve_never_runs() {
 }
 
 #[tokio::test]
-async fn a_resolve_behind_a_staged_copy_waits_for_it_and_finds_it_committed() {
-    let rig = Rig::new().await;
+async fn a_resolve_after_a_staged_copy_waits_and_finds_it_committed() {
+    let rig = SessionRig::new().await;
     let proposals = rig.consensus.proposals_so_far();
     let first = rig.client(rig.count(1), None);
     rig.consensus.proposals(proposals + 1).await;
@@ -237,7 +237,7 @@ async fn a_resolve_behind_a_staged_copy_waits_for_it_and_finds_it_committed() {
 
 #[tokio::test]
 async fn a_sequence_below_the_lowest_unanswered_never_runs() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     rig.run(rig.count(1)).await.unwrap();
     rig.run(rig.of(3, 3, txn(vec![add("t", "n", 1)]))).await.unwrap();
     for sequence in [1, 2] {
@@ -252,9 +252,9 @@ async fn a_sequence_below_the_lowest_unanswered_never_runs() {
 }
 
 #[tokio::test]
-async fn outcomes_that_the_client_has_are_dropped_and_the_floor_stays() {
+async fn acknowledged_outcomes_are_dropped_and_the_floor_stays() {
     let limits = SessionLimits { drop_every: 4, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { sessions: limits, ..options() }).await;
     for sequence in 1..=20 {
         rig.run(rig.of(sequence, sequence, txn(vec![add("t", "n", 1)]))).await.unwrap();
         assert!(rig.stored().len() <= 5, "{:?}", rig.stored());
@@ -266,14 +266,14 @@ async fn outcomes_that_the_client_has_are_dropped_and_the_floor_stays() {
 }
 
 #[tokio::test]
-async fn the_floor_that_outcomes_were_dropped_below_is_stored_and_not_a_lower_one_of_a_late_copy() {
+async fn a_late_copy_does_not_lower_the_stored_floor() {
     let limits = SessionLimits { drop_every: 1, ..SessionLimits::default() };
-    let rig = Rig::with(MergerOptions { sessions: limits, ..options() }).await;
+    let rig = SessionRig::with(MergerOptions { sessions: limits, ..options() }).await;
     let count = |sequence, lowest| rig.of(sequence, lowest, txn(vec![add("t", "n", 1)]));
     rig.run(count(1, 1)).await.unwrap();
     // It changes nothing: only the leader remembers the floor.
     rig.run(rig.of(3, 3, txn(vec![get("t", "n")]))).await.unwrap();
-    // Sent earlier, when less was answered.
+    // This copy was sent earlier, with a lower floor.
     rig.run(count(4, 1)).await.unwrap();
     assert_eq!(rig.stored(), [4]);
     rig.other_leader(|_| {});
@@ -282,12 +282,12 @@ async fn the_floor_that_outcomes_were_dropped_below_is_stored_and_not_a_lower_on
 }
 
 #[tokio::test]
-async fn what_is_applied_without_a_word_is_known_to_the_next_batch() {
-    let rig = Rig::new().await;
-    // It stands in the log, and its proposer is told that nobody knows.
+async fn the_next_batch_sees_an_entry_that_was_applied_unreported() {
+    let rig = SessionRig::new().await;
+    // The entry is in the log, but its outcome is reported as unknown.
     rig.consensus.script(&[Fate::UnknownInLog]);
     assert_eq!(rig.run_without_applying(rig.count(1)).await.unwrap_err().outcome, Outcome::Unknown);
-    // Looks at the session in a state in which it has not run, and stages nothing.
+    // This caches the session before the entry is applied, and stages nothing.
     assert!(!rig.run_without_applying(rig.gated(2)).await.unwrap().guards_held);
     rig.consensus.apply(1);
     assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 1);
@@ -295,8 +295,8 @@ async fn what_is_applied_without_a_word_is_known_to_the_next_batch() {
 }
 
 #[tokio::test]
-async fn a_session_that_is_not_there_runs_nothing() {
-    let mut rig = Rig::new().await;
+async fn a_missing_session_runs_nothing() {
+    let mut rig = SessionRig::new().await;
     rig.run(rig.count(1)).await.unwrap();
     assert!(rig.close(rig.session).await);
     assert!(!rig.close(rig.session).await, "it is closed once");
@@ -307,7 +307,7 @@ async fn a_session_that_is_not_there_runs_nothing() {
     assert!(rig.stored().is_empty());
     let closed = rig.session;
     rig.session = rig.open(0).await.unwrap();
-    assert_eq!(rig.session, closed + 1, "no number comes again");
+    assert_eq!(rig.session, closed + 1, "ids are not reused");
     assert_eq!(added(&rig.run(rig.count(1)).await.unwrap()), 2);
     rig.session = 0x5555_0000_0000_0001;
     is(&rig.run(rig.count(1)).await.unwrap_err(), Outcome::Unknown, reason::NO_SUCH_SESSION);
@@ -316,7 +316,7 @@ async fn a_session_that_is_not_there_runs_nothing() {
 
 #[tokio::test]
 async fn another_transaction_under_the_same_sequence_is_an_error() {
-    let rig = Rig::new().await;
+    let rig = SessionRig::new().await;
     rig.run(rig.count(1)).await.unwrap();
     assert!(!rig.run(rig.gated(2)).await.unwrap().guards_held);
     for sequence in [1, 2] {
@@ -327,8 +327,8 @@ async fn another_transaction_under_the_same_sequence_is_an_error() {
 }
 
 #[tokio::test]
-async fn sequences_that_cannot_be_are_refused() {
-    let rig = Rig::new().await;
+async fn invalid_sequences_are_rejected() {
+    let rig = SessionRig::new().await;
     for (sequence, lowest) in [(0, 0), (1, 0), (1, 2), (MAX_AHEAD + 2, 1)] {
         let request = rig.of(sequence, lowest, txn(vec![add("t", "n", 1)]));
         is(&rig.run(request).await.unwrap_err(), Outcome::NotCommitted, reason::BAD_SEQUENCE);

@@ -1,4 +1,4 @@
-//! What is taken while the disks of a quorum are short of space.
+//! Admission while the disks of a quorum are short of space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use calamus_proto::v1::TxnRequest;
 
 use super::test_consensus::TestConsensus;
 use super::{Answer, Merger, MergerOptions};
+use crate::consensus::QuorumSpace;
 use crate::error::{Outcome, reason};
-use crate::raft::space::QuorumSpace;
 use crate::test_requests::{delete, get, put, txn};
 
-struct Rig {
+struct ShortageRig {
     consensus: Arc<TestConsensus>,
     merger: Merger,
 }
 
-impl Rig {
+impl ShortageRig {
     fn new() -> Self {
         let consensus = TestConsensus::new();
         let options = MergerOptions { default_timeout: Duration::from_secs(60), ..MergerOptions::default() };
@@ -41,8 +41,8 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn each_level_takes_what_it_says_and_reads_go_on() {
-    let rig = Rig::new();
+async fn each_level_admits_its_transactions_and_reads_continue() {
+    let rig = ShortageRig::new();
     let large = "v".repeat(20_000);
     let grows = |key: &str| txn(vec![put("t", key, &large)]);
     for key in ["a", "b", "c", "d"] {
@@ -51,7 +51,7 @@ async fn each_level_takes_what_it_says_and_reads_go_on() {
     rig.level(SpaceLevel::NoGrowth);
     rig.refused(grows("e")).await;
     rig.submit(grows("a")).await.expect("no larger than what it replaces");
-    rig.submit(txn(vec![delete("t", "b"), put("t", "e", &large)])).await.expect("in the place of another");
+    rig.submit(txn(vec![delete("t", "b"), put("t", "e", &large)])).await.expect("it reuses freed space");
     rig.level(SpaceLevel::DeletesOnly);
     rig.refused(grows("a")).await;
     rig.refused(txn(vec![delete("t", "c"), put("t", "c", "short")])).await;
@@ -72,10 +72,10 @@ async fn each_level_takes_what_it_says_and_reads_go_on() {
     assert_eq!(["a", "b", "c", "d", "e", "x"].map(there), [true, false, false, true, true, true]);
 }
 
-/// The refused one is taken back alone: those before and behind it in its batch are not.
+/// Only the rejected transaction is rolled back.
 #[tokio::test]
-async fn one_that_is_refused_costs_nobody_else_of_its_batch() {
-    let rig = Rig::new();
+async fn a_rejection_does_not_affect_the_rest_of_the_batch() {
+    let rig = ShortageRig::new();
     rig.submit(txn(vec![put("t", "a", "1"), put("t", "b", "2")])).await.unwrap();
     rig.level(SpaceLevel::NoGrowth);
     let large = "v".repeat(20_000);

@@ -1,61 +1,58 @@
-//! One batch: from the queue to the proposal.
+//! Builds one batch: takes transactions from the queue, executes them, seals the record and proposes it.
 //!
-//! Executing runs on a worker of the runtime, which must not be held up for long: heartbeats and followers' answers
-//! wait for it. What seems to be short (a few puts and gets) runs at once; anything else runs on a thread for such
-//! work, and the merger with it. So does what turns out to be long when it runs, because of the values that it meets: it is
-//! rolled back, and runs again there.
+//! A short batch (a few puts and gets) runs directly on the runtime. Any other batch moves to a blocking thread
+//! together with the worker, so that it does not delay heartbeats. A transaction that only turns out to be long during
+//! execution, because of the stored values, is rolled back and runs again on that thread.
 
-use calamus_engine::Footprint;
 use calamus_engine::ids::{Term, TxnId};
 use calamus_engine::txn::{Batch, BatchError};
+use calamus_engine::{Footprint, SpaceLevel};
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
-use calamus_proto::v1::{Outcome, TxnRequest, TxnResponse, TxnSession};
+use calamus_proto::v1::{Outcome, TxnResponse};
 use prost::Message;
 
-use super::confirm::{BatchNumber, Held};
-use super::inbox::Waiting;
-use super::shortage::Shortage;
+use super::chain::{BatchNumber, Held, InFlight};
 use super::worker::Worker;
-use super::{Answer, Reply, other_term};
+use super::{Answer, Reply, Waiting, other_term};
+use crate::consensus::MANY_PAGES;
 use crate::error::{TxnError, reason};
 use crate::leader::execute::{self, RunError, batch_fault, batch_run_error};
-use crate::leader::sessions::{self, CopyOf, Done, Permit, TableError, Verdict};
-use crate::raft::long_work;
+use crate::leader::sessions::{self, Permit, SessionChange, SessionTxn, TableError, Verdict};
 
-/// A batch of so many bytes of requests is executed in about a quarter of a millisecond.
+/// Requests of this total size execute in about a quarter of a millisecond.
 const SHORT_BATCH_BYTES: usize = 256 << 10;
-/// And one of so many guards and operations, where each finds its page in memory. From a disk it takes a hundred times as long.
+/// So do this many guards and operations if their pages are in memory. From disk they take a hundred times as long.
 const SHORT_BATCH_STEPS: usize = 512;
 
-/// What a transaction may read where it must not take long, in bytes.
+/// How much a transaction may read in a short batch, in bytes.
 const SHORT_RESULT_BYTES: usize = 256 << 10;
 
 /// Where a batch is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
-    /// On a thread that has other tasks.
-    MustBeShort,
-    /// On a thread of its own.
-    MayTakeLong,
+pub(super) enum RunsOn {
+    /// A thread shared with other tasks. The batch must be short.
+    Runtime,
+    /// A dedicated thread. The batch may take long.
+    BlockingThread,
 }
 
-/// A transaction that ran in an open batch, or was answered in it.
-struct Ran {
-    /// Whole, for if it must run again: the batch may turn out too large when it ends.
+/// A transaction in the open batch, with its provisional answer.
+struct BatchTxn {
+    /// The request is kept, because it must run again if the sealed batch is too large.
     waiting: Waiting,
     answer: Answer,
     /// Whether it changed something.
     changed: bool,
-    /// What its results take, in bytes.
+    /// The size of its results, in bytes.
     result_bytes: usize,
-    /// The transaction of a session that it is, ...
-    copy: Option<CopyOf>,
-    /// ... and whether its answer is that of an earlier copy.
+    /// The session and sequence number, if any.
+    copy: Option<SessionTxn>,
+    /// Whether this repeats the answer to an earlier copy.
     repeated: bool,
 }
 
-impl Ran {
-    /// One that changed nothing, and belongs to no session.
+impl BatchTxn {
+    /// A read-only transaction without a session.
     fn unchanged(waiting: Waiting, answer: Answer) -> Self {
         let result_bytes = answer.as_ref().map_or(0, Message::encoded_len);
         Self { waiting, answer, changed: false, result_bytes, copy: None, repeated: false }
@@ -64,9 +61,9 @@ impl Ran {
 
 /// The transactions of an open batch, in the order in which they ran.
 #[derive(Default)]
-pub(super) struct Answers {
-    ran: Vec<Ran>,
-    /// Bytes of the requests that were taken from the queue and are done with, whatever becomes of the batch.
+pub(super) struct BatchAnswers {
+    ran: Vec<BatchTxn>,
+    /// Bytes of the requests that were rejected or cancelled, and so do not depend on the batch.
     done_bytes: usize,
     /// Bytes of the requests that ran.
     taken_bytes: usize,
@@ -74,8 +71,8 @@ pub(super) struct Answers {
     result_bytes: usize,
 }
 
-impl Answers {
-    fn push(&mut self, ran: Ran) {
+impl BatchAnswers {
+    fn push(&mut self, ran: BatchTxn) {
         self.taken_bytes += ran.waiting.bytes;
         self.result_bytes += ran.result_bytes;
         self.ran.push(ran);
@@ -87,32 +84,28 @@ impl Answers {
 }
 
 impl Worker {
-    /// Stages and proposes one batch that is known to be short, if one may be begun. Returns whether it did anything.
+    /// Stages and proposes the next batch if it is short and may begin. Returns whether it did.
     pub(super) fn stage(&mut self) -> bool {
-        match self.may_stage() {
-            Some(term) if self.next_is_short() => {
-                self.stage_batch(term, Pace::MustBeShort);
-                true
-            }
-            _ => false,
-        }
+        let Some(term) = self.may_stage().filter(|_| self.next_is_short()) else { return false };
+        self.stage_batch(term, RunsOn::Runtime);
+        true
     }
 
-    /// The term in which the next batch is to be staged, if it may be long.
+    /// Returns the term if the next batch may begin but needs a blocking thread.
     pub(super) fn long_batch(&self) -> Option<Term> {
         self.may_stage().filter(|_| !self.next_is_short())
     }
 
-    /// The term, if a batch may be begun and something waits.
+    /// Returns the term if there is work and the pipeline has capacity.
     fn may_stage(&self) -> Option<Term> {
         let term = self.staging_term()?;
         let may = (!self.queue.is_empty() || self.expiry_due)
-            && self.chain.has_room(term, self.options.pipeline_batches, self.options.pipeline_bytes)
+            && self.chain.has_capacity(term, self.options.pipeline_batches, self.options.pipeline_bytes)
             && self.confirm.held_bytes() < self.options.held_result_bytes;
         may.then_some(term)
     }
 
-    /// Whether the transactions that a batch would take now seem to run in well under a millisecond.
+    /// Whether the queued transactions are expected to run in well under a millisecond.
     fn next_is_short(&self) -> bool {
         if self.found_long {
             return false;
@@ -126,8 +119,9 @@ impl Worker {
     }
 
     /// Stages and proposes one batch.
-    pub(super) fn stage_batch(&mut self, term: Term, pace: Pace) {
-        self.options.panic_if_planted();
+    pub(super) fn stage_batch(&mut self, term: Term, runs_on: RunsOn) {
+        let fail_points = self.options.fail_points();
+        assert!(!fail_points.is_set("merger_panics"), "an injected fault");
         self.found_long = false;
         let mut batch = match self.engine.try_begin_batch() {
             Ok(Some(batch)) => batch,
@@ -136,20 +130,19 @@ impl Worker {
         };
         batch.limit_record(self.options.record_bytes);
         self.sessions.begin_batch(&batch);
-        self.shortage = Shortage::look(self);
-        let mut answers = Answers::default();
-        #[cfg(feature = "mutants")]
+        self.shortage = Shortage::measure(self);
+        let mut answers = BatchAnswers::default();
         self.sessions.store_late(&mut batch);
         if std::mem::take(&mut self.expiry_due) {
             self.expire_sessions(&mut batch);
         }
         while let Some(waiting) = self.queue.pop_front() {
-            if waiting.term.is_some_and(|named| named != term) && self.options.minds_the_term() {
+            if waiting.term.is_some_and(|named| named != term) && !fail_points.is_set("forwarded_copy_in_later_term") {
                 answers.done_bytes += waiting.bytes;
                 let _ = waiting.reply.send(Err(other_term(waiting.term, term)));
                 continue;
             }
-            if let Some(later) = self.execute(&mut batch, waiting, pace, &mut answers) {
+            if let Some(later) = self.execute(&mut batch, waiting, runs_on, &mut answers) {
                 self.queue.push_front(later);
                 break;
             }
@@ -160,9 +153,8 @@ impl Worker {
         self.propose(term, batch, answers);
     }
 
-    /// Whether the batch is large enough, or so near to what a record can hold that the next transaction would likely
-    /// be executed in vain.
-    fn is_full(&self, batch: &Batch, answers: &Answers) -> bool {
+    /// Whether the batch is large enough, or so close to the record limit that the next transaction is unlikely to fit.
+    fn is_full(&self, batch: &Batch, answers: &BatchAnswers) -> bool {
         answers.bytes() >= self.options.batch_bytes
             || answers.result_bytes >= self.options.limits.result_bytes
             || batch.record_bytes_bound() >= self.options.record_bytes / 4 * 3
@@ -180,16 +172,16 @@ impl Worker {
         }
     }
 
-    /// Executes a transaction as a part of the batch. Gives it back if it belongs into the next one.
+    /// Executes a transaction in the batch. Returns it if it must wait for the next batch.
     pub(super) fn execute(
         &mut self,
         batch: &mut Batch,
         waiting: Waiting,
-        pace: Pace,
-        answers: &mut Answers,
+        runs_on: RunsOn,
+        answers: &mut BatchAnswers,
     ) -> Option<Waiting> {
         if waiting.reply.is_closed() {
-            // Its client has gone, or no longer waits: it was told that the outcome is unknown.
+            // The client has disconnected or timed out, and already treats the outcome as unknown.
             answers.done_bytes += waiting.bytes;
             return None;
         }
@@ -203,40 +195,40 @@ impl Worker {
         }
         let permit = match waiting.request.session {
             None => None,
-            Some(session) => match self.judge(batch, &waiting.request, session) {
+            Some(session) => match self.sessions.decide(batch, &waiting.request, session, self.uptime_micros()) {
                 Ok(Verdict::Run(permit)) => Some(permit),
                 Ok(Verdict::Answer(answer)) => {
-                    let copy = CopyOf::from(session);
-                    // What says nothing of an earlier copy is certain, confirmed or not.
+                    let copy = SessionTxn::from(session);
+                    // A retryable error concerns only this copy, so it holds even without confirmation.
                     let repeated = !answer.as_ref().is_err_and(|error| error.retryable);
-                    answers.push(Ran { copy: Some(copy), repeated, ..Ran::unchanged(waiting, answer) });
+                    answers.push(BatchTxn { copy: Some(copy), repeated, ..BatchTxn::unchanged(waiting, answer) });
                     return None;
                 }
                 Err(error) => {
-                    answers.push(Ran::unchanged(waiting, Err(table_fault(error))));
+                    answers.push(BatchTxn::unchanged(waiting, Err(table_fault(error))));
                     return None;
                 }
             },
         };
-        self.run_permitted(batch, waiting, permit, pace, answers)
+        self.run_permitted(batch, waiting, permit, runs_on, answers)
     }
 
-    /// Runs a transaction that may run.
+    /// Runs a transaction that has passed the session check. Returns it if it must wait for the next batch.
     fn run_permitted(
         &mut self,
         batch: &mut Batch,
         waiting: Waiting,
         permit: Option<Permit>,
-        pace: Pace,
-        answers: &mut Answers,
+        runs_on: RunsOn,
+        answers: &mut BatchAnswers,
     ) -> Option<Waiting> {
         let copy = permit.as_ref().map(|permit| permit.copy);
         let mut limits = self.options.limits;
-        if pace == Pace::MustBeShort {
+        if runs_on == RunsOn::Runtime {
             limits.result_bytes = limits.result_bytes.min(SHORT_RESULT_BYTES);
         }
         let executed = match execute::run(batch, &waiting.request, &limits) {
-            Ok(_) if pace == Pace::MustBeShort && batch.pages_freed() > long_work::MANY_PAGES => {
+            Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
                 batch.rollback_txn();
                 self.found_long = true;
                 return Some(waiting);
@@ -249,15 +241,9 @@ impl Worker {
                 self.found_long = true;
                 return Some(waiting);
             }
-            Err(RunError::TooLarge(_)) if !batch.is_empty() => return Some(waiting),
-            Err(error) => {
-                let answer = Err(error.into_error());
-                self.remember(permit.as_ref(), &answer);
-                answers.push(Ran { copy, ..Ran::unchanged(waiting, answer) });
-                return None;
-            }
+            Err(error) => return self.txn_failed(batch, waiting, permit.as_ref(), error, answers),
         };
-        // Before the outcome is stored: a session's deletes are taken when other deletes are.
+        // Check before storing the outcome, so that a delete in a session still counts as a delete.
         if let Some(Err(error)) = self.shortage.as_ref().map(|shortage| shortage.check(batch)) {
             batch.rollback_txn();
             return self.refuse_for_space(waiting, permit.as_ref(), error, answers);
@@ -276,34 +262,43 @@ impl Worker {
         {
             batch.rollback_txn();
             self.sessions.not_stored(permit);
-            if !batch.is_empty() && matches!(error, RunError::TooLarge(_)) {
-                return Some(waiting);
-            }
-            let answer = Err(error.into_error());
-            self.remember(Some(permit), &answer);
-            answers.push(Ran { copy, ..Ran::unchanged(waiting, answer) });
-            return None;
+            return self.txn_failed(batch, waiting, Some(permit), error, answers);
         }
         let txn_id = batch.commit_txn();
-        assert_eq!(txn_id.map_or(0, |id| id.0), response.txn_id, "the txn id was known before");
+        assert_eq!(txn_id.map_or(0, |id| id.0), response.txn_id, "the response has the assigned txn id");
         let (answer, result_bytes) = (Ok(response), executed.result_bytes);
         if !changes {
             self.remember(permit.as_ref(), &answer);
         }
-        answers.push(Ran { waiting, answer, changed: changes, result_bytes, copy, repeated: false });
+        answers.push(BatchTxn { waiting, answer, changed: changes, result_bytes, copy, repeated: false });
         None
     }
 
-    /// Stores the outcome of the open transaction of a session.
+    /// Stores the outcome of a session transaction, as part of that transaction.
     fn store_outcome(&mut self, batch: &mut Batch, permit: &Permit, answer: &TxnResponse) -> Result<(), RunError> {
         let alone = batch.is_empty();
-        let stored = self.sessions.store(batch, permit, answer, self.options.stores_in_the_batch());
+        let late = self.options.fail_points().is_set("session_result_not_in_batch");
+        let stored = self.sessions.store(batch, permit, answer, !late);
         stored.and_then(|()| if alone { Ok(()) } else { batch.check_record_bound() }).map_err(batch_run_error)
     }
 
-    fn judge(&mut self, batch: &Batch, request: &TxnRequest, session: TxnSession) -> Result<Verdict, TableError> {
-        let now = self.uptime_micros();
-        self.sessions.judge(batch, request, session, now)
+    /// Records the error of a transaction that was rolled back. Returns the transaction instead if it may fit in a
+    /// batch of its own.
+    fn txn_failed(
+        &mut self,
+        batch: &Batch,
+        waiting: Waiting,
+        permit: Option<&Permit>,
+        error: RunError,
+        answers: &mut BatchAnswers,
+    ) -> Option<Waiting> {
+        if !batch.is_empty() && matches!(error, RunError::TooLarge(_)) {
+            return Some(waiting);
+        }
+        let answer = Err(error.into_error());
+        self.remember(permit, &answer);
+        answers.push(BatchTxn { copy: permit.map(|permit| permit.copy), ..BatchTxn::unchanged(waiting, answer) });
+        None
     }
 
     fn remember(&mut self, permit: Option<&Permit>, answer: &Answer) {
@@ -312,16 +307,16 @@ impl Worker {
         }
     }
 
-    /// The disks do not take a transaction, which is rolled back.
+    /// Rejects a transaction that was rolled back for lack of space.
     fn refuse_for_space(
         &mut self,
         waiting: Waiting,
         permit: Option<&Permit>,
         error: TxnError,
-        answers: &mut Answers,
+        answers: &mut BatchAnswers,
     ) -> Option<Waiting> {
         self.counters.refused_for_space.add(1);
-        // It says nothing of what it saw, so it waits for nothing.
+        // The error reveals no staged data, so it needs no confirmation.
         answers.done_bytes += waiting.bytes;
         let answer = Err(error);
         self.remember(permit, &answer);
@@ -329,16 +324,16 @@ impl Worker {
         None
     }
 
-    /// What an operation on sessions has done becomes a part of the batch.
+    /// Adds the result of a session operation to the batch. Returns the request if it must wait for the next batch.
     fn session_ran(
         &mut self,
         batch: &mut Batch,
-        done: Result<Done, TableError>,
+        done: Result<SessionChange, TableError>,
         waiting: Waiting,
-        answers: &mut Answers,
+        answers: &mut BatchAnswers,
     ) -> Option<Waiting> {
         match done {
-            Ok(Done::Changed(result)) => {
+            Ok(SessionChange::Changed(result)) => {
                 let opens = matches!(result, SessionResultKind::Open(_));
                 if let Some(Err(error)) = self.shortage.as_ref().map(|shortage| shortage.check_session(batch, opens)) {
                     batch.rollback_txn();
@@ -347,27 +342,23 @@ impl Worker {
                 }
                 let txn_id = batch.commit_txn().expect("it has changed something");
                 let answer = Ok(sessions::response(result, txn_id.0));
-                answers.push(Ran { changed: true, ..Ran::unchanged(waiting, answer) });
+                answers.push(BatchTxn { changed: true, ..BatchTxn::unchanged(waiting, answer) });
             }
-            Ok(Done::Same(answer)) => {
+            Ok(SessionChange::Unchanged(answer)) => {
                 let answer = answer.map(|result| sessions::response(result, 0));
-                // What stands there may not stay there: then nothing is known.
-                answers.push(Ran { repeated: true, ..Ran::unchanged(waiting, answer) });
+                // The answer reflects staged state. If that state is lost, the outcome is unknown.
+                answers.push(BatchTxn { repeated: true, ..BatchTxn::unchanged(waiting, answer) });
             }
             Err(error) => {
                 self.sessions.forget_staged();
-                let error = table_run_error(error);
-                if !batch.is_empty() && matches!(error, RunError::TooLarge(_)) {
-                    return Some(waiting);
-                }
-                answers.push(Ran::unchanged(waiting, Err(error.into_error())));
+                return self.txn_failed(batch, waiting, None, table_run_error(error), answers);
             }
         }
         None
     }
 
-    /// Ends the batch and proposes its record, if it has one.
-    pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: Answers) {
+    /// Seals the batch and proposes its record, unless it changed nothing.
+    pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: BatchAnswers) {
         let now = self.options.clock.micros();
         self.sessions.staged(TxnId(batch.builds_on().0 + batch.txns()));
         let staged = match batch.seal(now) {
@@ -385,7 +376,7 @@ impl Worker {
                 let bytes = staged.payload.bytes().len();
                 let outcome = self.consensus.propose(term, staged.payload);
                 let changed = self.hold_unchanged(Some(number), answers);
-                self.chain.push(number, term, bytes, changed, outcome);
+                self.chain.push(InFlight { number, term, bytes, answers: changed, outcome });
                 self.counters.batches.add(1);
                 self.counters.record_bytes.add(bytes);
             }
@@ -400,20 +391,21 @@ impl Worker {
         }
     }
 
-    /// Nothing of a batch is told, and nothing that it staged is there.
-    fn forget_batch(&mut self, answers: &Answers) {
+    /// Discards the session state of a batch that could not be sealed.
+    fn forget_batch(&mut self, answers: &BatchAnswers) {
         self.sessions.forget_staged();
         let first = answers.ran.iter().filter(|ran| !ran.repeated);
         self.sessions.forget(first.filter_map(|ran| ran.copy));
     }
 
-    /// Holds the answers that changed nothing until they may be sent. Returns the others.
-    fn hold_unchanged(&mut self, saw: Option<BatchNumber>, answers: Answers) -> Vec<(Reply, TxnResponse)> {
+    /// Holds the read-only answers for confirmation, and returns the others.
+    fn hold_unchanged(&mut self, saw: Option<BatchNumber>, answers: BatchAnswers) -> Vec<(Reply, TxnResponse)> {
         let (mut changed, mut unchanged, mut held_bytes) = (Vec::new(), Vec::new(), 0);
-        for Ran { waiting, answer, changed: has_changed, result_bytes, copy, repeated } in answers.ran {
+        let skip_confirmation = self.options.fail_points().is_set("failed_guard_from_staged_state");
+        for BatchTxn { waiting, answer, changed: has_changed, result_bytes, copy, repeated } in answers.ran {
             match answer {
                 Ok(response) if has_changed => changed.push((waiting.reply, response)),
-                answer if self.options.answers_from_staged_state() => drop(waiting.reply.send(answer)),
+                answer if skip_confirmation => drop(waiting.reply.send(answer)),
                 answer => {
                     held_bytes += result_bytes;
                     unchanged.push(Held { reply: waiting.reply, answer, copy, repeated });
@@ -424,9 +416,9 @@ impl Worker {
         changed
     }
 
-    /// The batch came out larger than its bound said. Nothing of it was proposed, and nobody has an answer of it: its
-    /// transactions run again, each in a batch of its own, so that only one that is too large by itself is refused.
-    fn run_one_by_one(&mut self, answers: Answers) {
+    /// Requeues the transactions of a batch whose record exceeded its estimate. Nothing was proposed or answered yet.
+    /// Each runs in a batch of its own, so only a transaction that is too large by itself is rejected.
+    fn run_one_by_one(&mut self, answers: BatchAnswers) {
         self.inbox.release(answers.done_bytes);
         self.one_by_one = answers.ran.len();
         for ran in answers.ran.into_iter().rev() {
@@ -449,9 +441,54 @@ fn table_fault(error: TableError) -> TxnError {
     table_run_error(error).into_error()
 }
 
-/// The batch could not be ended: all of it is as if it had not been there.
-fn fail(answers: Answers, error: &TxnError) {
+/// Fails every transaction of a batch that could not be sealed.
+fn fail(answers: BatchAnswers, error: &TxnError) {
     for ran in answers.ran {
         let _ = ran.waiting.reply.send(Err(error.clone()));
+    }
+}
+
+/// A space shortage on this node or in the quorum, with the error for the transactions that it excludes.
+pub(super) struct Shortage {
+    level: SpaceLevel,
+    error: TxnError,
+}
+
+impl Shortage {
+    /// Checks the local disk, allowing for the records in flight, and the levels that peers have reported.
+    fn measure(worker: &Worker) -> Option<Self> {
+        let in_flight = worker.chain.bytes() as u64;
+        let own = worker.engine.short_of_space(in_flight);
+        let quorum = worker.consensus.quorum_space();
+        match own {
+            Some(own) if own.level >= quorum.level => {
+                Some(Self { level: own.level, error: TxnError::invalid(reason::DISK_FULL, own.to_string()) })
+            }
+            _ if quorum.level == SpaceLevel::Normal => None,
+            _ => {
+                let message = format!(
+                    "the disk of {} is short of space ({}), and no quorum is without it. Nothing was changed. Free space on \
+                     that file system, or delete data; `calamus cluster status` shows the disk of each node",
+                    quorum.node,
+                    quorum.level.words()
+                );
+                Some(Self { level: quorum.level, error: TxnError::invalid(reason::DISK_FULL, message) })
+            }
+        }
+    }
+
+    /// Checks an open session operation. Closing and resolving count as deletes: they write only a few bytes, and let
+    /// the client release its state.
+    fn check_session(&self, batch: &Batch, opens: bool) -> Result<(), TxnError> {
+        if opens { self.check(batch) } else { self.admit(Footprint::Deletes) }
+    }
+
+    fn admit(&self, footprint: Footprint) -> Result<(), TxnError> {
+        if self.level.admits(footprint) { Ok(()) } else { Err(self.error.clone()) }
+    }
+
+    /// Checks that the space level admits the open transaction.
+    fn check(&self, batch: &Batch) -> Result<(), TxnError> {
+        self.admit(batch.footprint())
     }
 }

@@ -1,4 +1,4 @@
-//! What does not fit, and what is refused for it.
+//! Transactions and batches that exceed the record size.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -10,12 +10,10 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{CreateTree, Operation, Put, TxnRequest};
 use tokio::sync::oneshot;
 
-use super::inbox::{Inbox, Waiting};
-use super::stage::{Answers, Pace};
-use super::stats::Counters;
+use super::stage::{BatchAnswers, RunsOn};
 use super::test_consensus::TestConsensus;
-use super::worker::Worker;
-use super::{Answer, Merger, MergerOptions};
+use super::worker::{Counters, Worker};
+use super::{Answer, Inbox, Merger, MergerOptions, Waiting};
 use crate::error::{Outcome, reason};
 use crate::leader::execute::validate;
 use crate::test_requests::{add, bytes, delete, op, put, txn};
@@ -28,7 +26,7 @@ fn create(tree: &str) -> Operation {
     op(Kind::CreateTree(CreateTree { tree: tree.to_owned() }))
 }
 
-/// Submits all while a batch is in flight, so that they meet in the queue. Returns their answers, in order.
+/// Submits the requests while a batch is in flight, so that they queue together. Returns their answers in order.
 async fn together(consensus: &Arc<TestConsensus>, merger: &Arc<Merger>, requests: Vec<TxnRequest>) -> Vec<Answer> {
     let submit = |request: TxnRequest| {
         let merger = merger.clone();
@@ -50,7 +48,7 @@ fn is_too_large(answer: &Answer) {
     assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::TXN_TOO_LARGE, false));
 }
 
-/// Writes a tree of about so many leaves: a short key in each, and long values that fill the rest.
+/// Writes a tree with about the given number of leaves, each with a short key and long values as filler.
 async fn fill(consensus: &Arc<TestConsensus>, merger: &Arc<Merger>, leaves: usize) {
     let filler = Bytes::from(vec![b'f'; 1900]);
     for first in (0..leaves).step_by(500) {
@@ -72,7 +70,7 @@ async fn many_small_changes_commit_however_many_pages_they_touch() {
     let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options()));
     fill(&consensus, &merger, 2_500).await;
     let adds = || txn((0..2_500).map(|number| add("t", &format!("{number:05}"), 2)).collect());
-    // Alone, and behind others.
+    // First alone, then after other transactions.
     consensus.pump(merger.submit(adds(), None)).await.unwrap();
     let answers = together(&consensus, &merger, vec![txn(vec![put("t", "before", "v")]), adds()]).await;
     answers.into_iter().for_each(|answer| drop(answer.unwrap()));
@@ -81,7 +79,7 @@ async fn many_small_changes_commit_however_many_pages_they_touch() {
 }
 
 #[tokio::test]
-async fn one_that_touches_too_much_is_refused_and_the_next_commits() {
+async fn a_transaction_that_touches_too_much_is_rejected_and_the_next_commits() {
     let consensus = TestConsensus::with_segments(32 << 20);
     let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options()));
     fill(&consensus, &merger, 400).await;
@@ -99,7 +97,7 @@ async fn one_that_touches_too_much_is_refused_and_the_next_commits() {
 }
 
 #[tokio::test]
-async fn what_the_tree_of_trees_needs_refuses_nobody_else() {
+async fn growth_of_the_tree_of_trees_rejects_no_other_transaction() {
     let consensus = TestConsensus::with_segments(32 << 20);
     let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options()));
     // Operations of 9 MB, and as much again in the tree of trees.
@@ -111,8 +109,7 @@ async fn what_the_tree_of_trees_needs_refuses_nobody_else() {
     after.unwrap();
 }
 
-/// A batch that comes out larger than its bound said: its transactions run again one by one, and only that one is
-/// refused that is too large by itself.
+/// If a record exceeds its estimate, only a transaction that is too large by itself is rejected.
 #[tokio::test]
 async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
     let consensus = TestConsensus::with_segments(32 << 20);
@@ -132,17 +129,21 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
         txn(vec![put("t", "after", "v")]),
     ];
     let mut batch = consensus.engine.begin_batch().unwrap();
-    let (mut answers, mut outcomes) = (Answers::default(), Vec::new());
+    let (mut answers, mut outcomes) = (BatchAnswers::default(), Vec::new());
     for request in requests {
         let bytes = validate(&request, &options.limits).unwrap();
         assert!(inbox.try_reserve(bytes));
         let (reply, outcome) = oneshot::channel();
         outcomes.push(outcome);
-        let later =
-            worker.execute(&mut batch, Waiting { request, term: None, bytes, reply }, Pace::MayTakeLong, &mut answers);
+        let later = worker.execute(
+            &mut batch,
+            Waiting { request, term: None, bytes, reply },
+            RunsOn::BlockingThread,
+            &mut answers,
+        );
         assert!(later.is_none(), "all in one batch");
     }
-    // As if the bound had been too low: the record is some 200 KB.
+    // Simulate a low estimate. The record has about 200 KB.
     worker.options.record_bytes = 64 << 10;
     batch.limit_record(64 << 10);
     worker.propose(Term(1), batch, answers);
@@ -150,7 +151,7 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
     for _ in 0..10 {
         while worker.advance(&mut cx) {}
         if let Some(term) = worker.long_batch() {
-            worker.stage_batch(term, Pace::MayTakeLong);
+            worker.stage_batch(term, RunsOn::BlockingThread);
         }
         consensus.apply(usize::MAX);
         tokio::task::yield_now().await;
@@ -159,5 +160,5 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
     is_too_large(&large.await.unwrap());
     assert_eq!((before.await.unwrap().unwrap().txn_id, after.await.unwrap().unwrap().txn_id), (1, 2));
     assert_eq!(worker.one_by_one, 0);
-    assert!(inbox.try_reserve(1 << 20), "all of the queue's room was given back");
+    assert!(inbox.try_reserve(1 << 20), "the whole queue capacity was released");
 }

@@ -25,7 +25,7 @@ fn client(merger: &Arc<Merger>, request: TxnRequest) -> JoinHandle<Answer> {
 }
 
 fn big(key: &str, length: usize) -> TxnRequest {
-    // Not all the same byte, so that nothing can be saved on it.
+    // Vary the bytes, so that the record cannot encode them compactly.
     let value: Vec<u8> = (0..length).map(|at| ((at * 31) >> 3) as u8).collect();
     txn(vec![op(Kind::Put(Put {
         tree: "big".to_owned(),
@@ -45,13 +45,13 @@ async fn an_invalid_request_does_not_reach_the_queue() {
 }
 
 #[tokio::test]
-async fn no_outcome_in_time_is_unknown() {
+async fn a_timeout_is_unknown() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());
     let request = TxnRequest { timeout_ms: 1000, ..txn(vec![put("t", "k", "v")]) };
     let error = merger.submit(request, None).await.unwrap_err();
     assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::Unknown, reason::TIMEOUT, false));
-    // And it was rightly so: it commits after all.
+    // Unknown was correct: the transaction commits after all.
     consensus.proposals(1).await;
     consensus.apply(1);
     let read = consensus.pump(merger.submit(txn(vec![get("t", "k")]), None)).await.unwrap();
@@ -77,7 +77,7 @@ async fn frozen_admits_nothing_and_finishes_what_was_admitted() {
 }
 
 #[tokio::test]
-async fn stopping_leaves_nobody_waiting() {
+async fn stopping_answers_every_client() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, MergerOptions { pipeline_batches: 1, ..options() });
     let in_flight = client(&merger, txn(vec![put("t", "a", "v")]));
@@ -85,7 +85,7 @@ async fn stopping_leaves_nobody_waiting() {
     let waits = client(&merger, txn(vec![put("t", "b", "v")]));
     until(|| merger.stats().queued >= 1).await;
     merger.stop().await;
-    assert!(merger.ended().await, "it was asked to, so the node must not take it for a defect");
+    assert!(merger.ended().await, "a requested stop must not look like a panic");
     assert_eq!(in_flight.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
     let waits = waits.await.unwrap().unwrap_err();
     assert_eq!((waits.outcome, waits.reason), (Outcome::NotCommitted, reason::STOPPING));
@@ -95,7 +95,7 @@ async fn stopping_leaves_nobody_waiting() {
 }
 
 #[tokio::test]
-async fn the_queue_is_bounded_in_bytes_and_who_waits_is_admitted_later() {
+async fn the_queue_is_bounded_in_bytes_and_waiting_clients_are_admitted_later() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, MergerOptions { pipeline_batches: 1, queue_bytes: 1000, ..options() });
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
@@ -103,7 +103,7 @@ async fn the_queue_is_bounded_in_bytes_and_who_waits_is_admitted_later() {
     let value = "x".repeat(400);
     let clients: Vec<_> = (0..20).map(|n| client(&merger, txn(vec![put("t", &n.to_string(), &value)]))).collect();
     until(|| merger.stats().queued >= 2).await;
-    // Two of them fill the queue. One that cannot wait was never admitted, so nothing of it will be committed.
+    // Two requests fill the queue. A third that times out was never admitted, so it is not committed.
     let request = TxnRequest { timeout_ms: 20, ..txn(vec![put("t", "hasty", &value)]) };
     let error = merger.submit(request, None).await.unwrap_err();
     assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::OVERLOADED, true));
@@ -116,7 +116,7 @@ async fn the_queue_is_bounded_in_bytes_and_who_waits_is_admitted_later() {
             }
         })
         .await;
-    // One larger than the queue goes in alone.
+    // A request larger than the queue is admitted alone.
     let large = txn(vec![put("t", "large", &"x".repeat(5000))]);
     consensus.pump(merger.submit(large, None)).await.unwrap();
 }
@@ -127,7 +127,7 @@ async fn large_transactions_are_spread_over_batches() {
     let merger = start(&consensus, options());
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
     consensus.proposals(1).await;
-    // Together they exceed what one record can hold, and what may be in flight.
+    // Together they exceed both the record limit and the pipeline limit.
     let clients: Vec<_> = (0..6).map(|n| client(&merger, big(&n.to_string(), 7 << 20))).collect();
     consensus
         .pump(async {
@@ -147,7 +147,7 @@ async fn large_transactions_are_spread_over_batches() {
 }
 
 #[tokio::test]
-async fn one_too_large_for_any_record_is_refused_alone() {
+async fn only_the_oversized_transaction_is_rejected() {
     let consensus = TestConsensus::new();
     let record_bytes = 256 << 10;
     let merger = start(&consensus, MergerOptions { record_bytes, pipeline_batches: 1, ..options() });
@@ -168,9 +168,9 @@ async fn one_too_large_for_any_record_is_refused_alone() {
     assert!(consensus.engine.read().tree("big").unwrap().is_none());
 }
 
-/// More trees than a record can name: refused, and the merger lives.
+/// A record can name only a limited number of trees. The merger survives the rejection.
 #[tokio::test]
-async fn one_that_makes_too_many_trees_is_refused_alone() {
+async fn only_the_transaction_with_too_many_trees_is_rejected() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, MergerOptions { pipeline_batches: 1, ..options() });
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
@@ -192,7 +192,7 @@ async fn one_that_makes_too_many_trees_is_refused_alone() {
 }
 
 #[tokio::test]
-async fn who_has_gone_is_not_executed() {
+async fn a_cancelled_transaction_is_not_executed() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, MergerOptions { pipeline_batches: 1, ..options() });
     let first = client(&merger, txn(vec![put("t", "first", "v")]));

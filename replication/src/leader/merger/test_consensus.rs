@@ -1,7 +1,7 @@
-//! A consensus in this process for the merger's tests: it does what a script says, over two real engines.
+//! A scripted in-process consensus for the merger's tests, over two real engines.
 //!
-//! Entries stand in a log until [`TestConsensus::apply`] commits them, in order, on the node under test and on a
-//! follower, which decodes every frame; so each test also compares a leader's pages with a follower's.
+//! Entries stay in a log until [`TestConsensus::apply`] applies them to both the node under test and a follower. The
+//! follower decodes every frame, so each test also compares the pages of a leader and a follower.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -17,35 +17,34 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::consensus::{Consensus, LeaderInfo, Leadership, Proposed, ReadIndexError};
-use crate::raft::space::QuorumSpace;
+use crate::consensus::{Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError};
 use crate::test_requests::within;
 
-/// What becomes of a proposal.
+/// The scripted result of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fate {
-    /// It stands in the log, and its outcome comes when it is applied.
+    /// Appended. The outcome is reported when it is applied.
     Accept,
-    /// It never gets there.
+    /// Refused at once.
     Refuse,
-    /// It never gets there, and its proposer hears of it only at [`TestConsensus::tell_refusals`].
+    /// Refused, but reported only by [`TestConsensus::tell_refusals`].
     RefuseLate,
-    /// It stands in the log, but the proposer is told at once that nobody knows.
+    /// Appended, but reported as unknown at once.
     UnknownInLog,
-    /// It does not, and the proposer is told the same.
+    /// Not appended, and reported as unknown at once.
     UnknownLost,
 }
 
-struct Entry {
+struct LogEntry {
     payload: Payload,
     outcome: Option<oneshot::Sender<Proposed>>,
 }
 
-struct State {
+struct ScriptState {
     term: Term,
-    log: VecDeque<Entry>,
+    log: VecDeque<LogEntry>,
     script: VecDeque<Fate>,
-    untold: Vec<oneshot::Sender<Proposed>>,
+    unreport: Vec<oneshot::Sender<Proposed>>,
     proposals: usize,
     voids: usize,
     next_index: u64,
@@ -54,14 +53,14 @@ struct State {
 pub(crate) struct TestConsensus {
     pub(crate) engine: Engine,
     pub(crate) follower: Engine,
-    state: Mutex<State>,
+    state: Mutex<ScriptState>,
     leadership: watch::Sender<Leadership>,
     applied: watch::Sender<Option<LogId>>,
-    /// Quorum rounds that may succeed; one is taken by each. Plenty unless a test holds them.
+    /// Each quorum round consumes one permit. There are plenty unless a test holds rounds back.
     rounds: Arc<Semaphore>,
     rounds_begun: watch::Sender<usize>,
     proposed: watch::Sender<usize>,
-    /// What the others' disks take.
+    /// The space level of the quorum.
     pub(crate) space: Mutex<QuorumSpace>,
     _directory: tempfile::TempDir,
 }
@@ -90,7 +89,7 @@ impl TestConsensus {
         Self::with_segments(1 << 20)
     }
 
-    /// As [`Self::new`], with journal segments of so many bytes.
+    /// Like [`Self::new`], with the given journal segment size.
     pub(crate) fn with_segments(segment_bytes: u64) -> Arc<Self> {
         let directory = tempfile::tempdir().unwrap();
         let engine = open(directory.path(), 1, segment_bytes);
@@ -98,11 +97,11 @@ impl TestConsensus {
         Arc::new(Self {
             engine,
             follower,
-            state: Mutex::new(State {
+            state: Mutex::new(ScriptState {
                 term: Term(1),
                 log: VecDeque::new(),
                 script: VecDeque::new(),
-                untold: Vec::new(),
+                unreport: Vec::new(),
                 proposals: 0,
                 voids: 0,
                 next_index: 0,
@@ -117,7 +116,7 @@ impl TestConsensus {
         })
     }
 
-    /// The fates of the next proposals; beyond them all are accepted.
+    /// Sets the results of the next proposals. Later proposals are accepted.
     pub(crate) fn script(&self, fates: &[Fate]) {
         self.state.lock().script.extend(fates);
     }
@@ -135,7 +134,7 @@ impl TestConsensus {
         done
     }
 
-    fn commit(&self, state: &mut State, entry: Entry) {
+    fn commit(&self, state: &mut ScriptState, entry: LogEntry) {
         let log_id = LogId { term: state.term, index: calamus_engine::ids::LogIndex(state.next_index) };
         state.next_index += 1;
         let frame = Frame::encode(FrameKind::Record, log_id, None, self.engine.last_chain(), entry.payload);
@@ -153,7 +152,7 @@ impl TestConsensus {
         }
     }
 
-    /// Applies all that is in the log, again and again, until the future ends.
+    /// Keeps applying the log until the future completes.
     pub(crate) async fn pump<F: Future>(&self, future: F) -> F::Output {
         let mut proposed = self.proposed.subscribe();
         tokio::pin!(future);
@@ -171,16 +170,16 @@ impl TestConsensus {
         }
     }
 
-    /// Tells the late refusals.
+    /// Reports the delayed refusals.
     pub(crate) fn tell_refusals(&self) {
-        for sender in self.state.lock().untold.drain(..) {
+        for sender in self.state.lock().unreport.drain(..) {
             let _ = sender.send(Proposed::Refused { why: "scripted, late".to_owned() });
         }
     }
 
-    /// Another node leads from here on. The first `kept` entries of the log survive, and then it writes `writes`.
-    /// Whoever waits for an entry learns its outcome only if `told`.
-    pub(crate) fn depose(&self, kept: usize, told: bool, writes: impl FnOnce(&mut Batch)) {
+    /// Makes another node the leader. The first `kept` entries survive, and the new leader writes `writes`. Proposers
+    /// learn their outcomes only if `report` is set.
+    pub(crate) fn depose(&self, kept: usize, report: bool, writes: impl FnOnce(&mut Batch)) {
         let mut state = self.state.lock();
         let leader = LeaderInfo {
             raft_id: RaftId(2),
@@ -191,7 +190,7 @@ impl TestConsensus {
         self.leadership.send_replace(Leadership::Following { term: leader.term, leader: Some(leader.clone()) });
         let mut log = std::mem::take(&mut state.log);
         for mut entry in log.drain(..kept.min(log.len())) {
-            if !told {
+            if !report {
                 entry.outcome = None;
             }
             self.commit(&mut state, entry);
@@ -203,7 +202,7 @@ impl TestConsensus {
         writes(&mut batch);
         batch.commit_txn();
         if let Some(staged) = batch.seal(0).unwrap() {
-            self.commit(&mut state, Entry { payload: staged.payload, outcome: None });
+            self.commit(&mut state, LogEntry { payload: staged.payload, outcome: None });
         }
     }
 
@@ -215,17 +214,17 @@ impl TestConsensus {
         state.term
     }
 
-    /// From here on quorum rounds succeed only one by one, by [`Self::let_rounds`].
+    /// Holds back quorum rounds until [`Self::let_rounds`] releases them.
     pub(crate) fn hold_rounds(&self) {
         self.rounds.forget_permits(self.rounds.available_permits());
     }
 
-    /// Lets so many rounds succeed, begun or not.
+    /// Lets the given number of current or future rounds succeed.
     pub(crate) fn let_rounds(&self, count: usize) {
         self.rounds.add_permits(count);
     }
 
-    /// Waits until so many proposals were made, whatever their fates.
+    /// Waits for the given total of proposals, whatever their results.
     pub(crate) async fn proposals(&self, count: usize) {
         within(self.proposed.subscribe().wait_for(|proposals| *proposals >= count)).await.unwrap();
     }
@@ -234,7 +233,7 @@ impl TestConsensus {
         *self.proposed.borrow()
     }
 
-    /// Waits until so many quorum rounds were begun.
+    /// Waits until the given total of quorum rounds have begun.
     pub(crate) async fn rounds(&self, count: usize) {
         within(self.rounds_begun.subscribe().wait_for(|rounds| *rounds >= count)).await.unwrap();
     }
@@ -243,7 +242,7 @@ impl TestConsensus {
         *self.rounds_begun.borrow()
     }
 
-    /// How many entries stand in the log.
+    /// The number of unapplied entries.
     pub(crate) fn in_log(&self) -> usize {
         self.state.lock().log.len()
     }
@@ -261,9 +260,9 @@ impl Consensus for TestConsensus {
         let leads = *self.leadership.borrow() == Leadership::Leading { term };
         let fate = if leads { state.script.pop_front().unwrap_or(Fate::Accept) } else { Fate::Refuse };
         match fate {
-            Fate::Accept => state.log.push_back(Entry { payload, outcome: Some(sender) }),
-            Fate::UnknownInLog => state.log.push_back(Entry { payload, outcome: None }),
-            Fate::RefuseLate => state.untold.push(sender),
+            Fate::Accept => state.log.push_back(LogEntry { payload, outcome: Some(sender) }),
+            Fate::UnknownInLog => state.log.push_back(LogEntry { payload, outcome: None }),
+            Fate::RefuseLate => state.unreport.push(sender),
             Fate::Refuse => sender.send(Proposed::Refused { why: "scripted".to_owned() }).unwrap(),
             Fate::UnknownLost => sender.send(Proposed::Unknown { why: "scripted".to_owned() }).unwrap(),
         }

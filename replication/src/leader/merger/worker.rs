@@ -1,10 +1,12 @@
-//! The merger's task: waits for anything to happen, and does what follows from it.
+//! The merger's event loop. [`Worker::advance`] polls the inbox, leadership, proposal outcomes and timers, and stages
+//! the next batch when it can.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::panic::resume_unwind;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use calamus_engine::Engine;
@@ -16,26 +18,21 @@ use futures::future::BoxFuture;
 use tokio::time::{Sleep, sleep};
 use tokio_stream::wrappers::WatchStream;
 
-use super::chain::{Chain, InFlight};
-use super::confirm::Confirm;
-use super::inbox::{Inbox, Waiting};
+use super::chain::{Chain, HeldAnswers, InFlight};
 use super::options::MergerOptions;
-use super::shortage::Shortage;
-use super::stage::Pace;
-use super::stats::Counters;
-use super::{Reply, consensus_stopped, stopping};
+use super::stage::{RunsOn, Shortage};
+use super::{Inbox, Reply, Waiting, consensus_stopped, stopping};
 use crate::consensus::{Consensus, Leadership, Proposed};
 use crate::error::{TxnError, reason};
 use crate::leader::execute::batch_fault;
 use crate::leader::sessions::{Sessions, layout};
 
-/// What the task may do now.
 enum Mode {
     /// This node does not lead.
     Following,
-    /// A chain broke: nothing is staged until all of it is decided and this is done.
+    /// The chain broke. Staging resumes once every batch has an outcome and `confirmed` has completed.
     Settling { confirmed: Option<BoxFuture<'static, ()>> },
-    /// Batches are staged one on the other.
+    /// Each batch is staged on top of the previous one.
     Staging,
 }
 
@@ -45,30 +42,30 @@ pub(super) struct Worker {
     pub(super) options: MergerOptions,
     pub(super) inbox: Arc<Inbox>,
     pub(super) counters: Arc<Counters>,
-    /// Taken from the inbox, in order.
+    /// Transactions taken from the inbox, in arrival order.
     pub(super) queue: VecDeque<Waiting>,
     pub(super) chain: Chain,
-    pub(super) confirm: Confirm,
+    pub(super) confirm: HeldAnswers,
     started: std::time::Instant,
     pub(super) sessions: Sessions,
-    /// When to look for expired sessions.
+    /// The timer for the next check for expired sessions.
     expiry: Option<Pin<Box<Sleep>>>,
-    /// Some may have expired: the next batch removes them.
+    /// Whether the next batch must remove expired sessions.
     pub(super) expiry_due: bool,
-    /// Page versions take too much memory for a batch: the wait for some to go.
+    /// Set while page versions use too much memory to begin a batch.
     memory: Option<BoxFuture<'static, Result<(), BatchError>>>,
-    /// So many transactions at the head of the queue run in batches of their own.
+    /// This many transactions at the head of the queue each need a batch of their own.
     pub(super) one_by_one: usize,
-    /// The transaction at the head of the queue was begun where it may not take long, and does.
+    /// Whether the transaction at the head of the queue turned out to need a blocking thread.
     pub(super) found_long: bool,
-    /// Disks are short of space: looked at for each batch.
+    /// The space shortage, if any. Refreshed for each batch.
     pub(super) shortage: Option<Shortage>,
     changes: WatchStream<Leadership>,
     leadership: Leadership,
     mode: Mode,
 }
 
-/// Whatever ends the task, nobody waits for it any more.
+/// Closes the inbox even if the worker panics, so that no client waits forever.
 struct CloseOnExit(Arc<Inbox>);
 
 impl Drop for CloseOnExit {
@@ -95,7 +92,7 @@ impl Worker {
             counters,
             queue: VecDeque::new(),
             chain: Chain::default(),
-            confirm: Confirm::default(),
+            confirm: HeldAnswers::default(),
             started: std::time::Instant::now(),
             sessions,
             expiry: None,
@@ -110,25 +107,25 @@ impl Worker {
         }
     }
 
-    /// Works until the inbox says stop.
+    /// Runs until the merger is stopped.
     pub(super) async fn run(mut self) {
         let _close = CloseOnExit(self.inbox.clone());
         while let Some(term) = poll_fn(|cx| self.poll(cx)).await {
             let staged = tokio::task::spawn_blocking(move || {
-                self.stage_batch(term, Pace::MayTakeLong);
+                self.stage_batch(term, RunsOn::BlockingThread);
                 self
             });
             self = match staged.await {
                 Ok(worker) => worker,
                 Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-                // The runtime is ending, and everything that the worker held is dropped.
+                // The runtime is shutting down and has dropped the worker.
                 Err(_) => return,
             };
         }
         self.end();
     }
 
-    /// Does what can be done at once; ready with the term of a batch that may take long, or with `None` to stop.
+    /// Does all short work. Resolves to the term when a batch needs a blocking thread, or to `None` to stop.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Term>> {
         loop {
             self.inbox.register(cx.waker());
@@ -145,11 +142,11 @@ impl Worker {
         }
     }
 
-    /// One look at everything. Returns whether anything happened, and so may follow.
+    /// Polls every event source once. Returns whether it made progress, in which case it must be called again.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
         let idle = self.queue.is_empty() && self.chain.is_empty() && self.confirm.is_empty();
         let mut happened = self.inbox.take(&mut self.queue, idle);
-        // After the inbox: who was admitted because this node leads must not meet a merger that has not heard of it.
+        // Poll leadership after the inbox, so that the worker knows the term in which each transaction was admitted.
         happened |= self.poll_leadership(cx);
         while let Some((batch, outcome)) = self.chain.poll_outcome(cx) {
             self.decided(batch, outcome);
@@ -159,8 +156,8 @@ impl Worker {
         happened |= self.poll_memory(cx);
         happened |= self.poll_expiry(cx);
         happened |= self.stage();
-        if let Some(untold) = self.confirm.poll_round(cx) {
-            self.sessions.forget(untold);
+        if let Some(unsent) = self.confirm.poll_round(cx) {
+            self.sessions.forget(unsent);
             happened = true;
         }
         if let Some(term) = self.leadership.leading()
@@ -183,12 +180,12 @@ impl Worker {
         may.then(|| self.leadership.leading()).flatten()
     }
 
-    /// Stages nothing before page versions have left memory.
+    /// Pauses staging until page versions have been evicted from memory.
     pub(super) fn wait_for_memory(&mut self) {
         let engine = self.engine.clone();
         self.memory = Some(Box::pin(async move {
             let waited = tokio::task::spawn_blocking(move || engine.wait_for_memory()).await;
-            // The runtime is ending: so is this task.
+            // A join error means that the runtime is shutting down, which ends this task too.
             waited.unwrap_or(Ok(()))
         }));
     }
@@ -204,7 +201,7 @@ impl Worker {
         true
     }
 
-    /// Looks now and then whether sessions have expired. They are removed by a batch, which is none if none has.
+    /// Periodically checks for expired sessions. The next batch removes them.
     fn poll_expiry(&mut self, cx: &mut Context<'_>) -> bool {
         if self.staging_term().is_none() {
             self.expiry = None;
@@ -218,7 +215,7 @@ impl Worker {
         }
         self.expiry = None;
         let applied = self.engine.read();
-        // One that cannot be read stays: the error is told where it matters.
+        // Keep a session that cannot be read. Its next transaction reports the error.
         self.sessions.sweep(|id| applied.get(layout::TREE, &id.key()).map_or(true, |found| found.is_some()));
         drop(applied);
         let now = self.uptime_micros();
@@ -226,7 +223,7 @@ impl Worker {
         true
     }
 
-    /// Microseconds since the merger started. Sessions live by this time, which setting the clock does not move.
+    /// Monotonic microseconds since the merger started. Session expiry uses this clock.
     pub(super) fn uptime_micros(&self) -> u64 {
         #[cfg(test)]
         if let Some(uptime) = &self.options.uptime {
@@ -263,16 +260,16 @@ impl Worker {
         if self.leadership.leading().is_none() {
             return;
         }
-        // What is in flight keeps its clients: it may have been committed, and the consensus will say so or not.
+        // Batches in flight may still commit, so their clients keep waiting for the outcome.
         self.drop_staged();
         self.mode = Mode::Following;
-        let untold = self.confirm.fail_all(&not_leading(now));
-        self.sessions.forget(untold);
+        let unsent = self.confirm.fail_all(&not_leading(now));
+        self.sessions.forget(unsent);
         self.counters.broken_chains.add(usize::from(!self.chain.is_empty()));
     }
 
     fn drop_staged(&mut self) {
-        // It would wait for a frame that is being applied, which may take long, and has dropped what was staged by then.
+        // Avoid a needless call: it blocks while a long frame is applied, which has dropped the staged state already.
         if self.engine.staged().batches > 0 {
             self.engine.drop_staged();
         }
@@ -283,24 +280,24 @@ impl Worker {
         self.drop_staged();
         self.sessions.begin_term(term);
         if self.chain.newest(term).is_some() {
-            // It led the same term before, and not all of that is decided.
+            // This node led the same term before, and some of those batches have no outcome yet.
             self.mode = Mode::Settling { confirmed: None };
         } else {
             self.begin_chain();
         }
     }
 
-    /// Stages from here on, from the applied state.
+    /// Starts staging from the applied state.
     fn begin_chain(&mut self) {
         self.chain.begin();
         self.mode = Mode::Staging;
     }
 
-    /// A batch has its outcome.
+    /// Handles the outcome of a batch and answers its clients.
     fn decided(&mut self, batch: InFlight, outcome: Proposed) {
         let error = match outcome {
             Proposed::Applied { void: false, .. } => {
-                self.chain.proved();
+                self.chain.end_probation();
                 self.confirm.applied(batch.number);
                 self.counters.committed.add(batch.answers.len());
                 for (reply, response) in batch.answers {
@@ -338,17 +335,17 @@ impl Worker {
                 .with_leader(self.leadership.leader())
             }
         };
-        let untold = self.confirm.not_applied(batch.number);
-        self.sessions.forget(untold);
+        let unsent = self.confirm.not_applied(batch.number);
+        self.sessions.forget(unsent);
         send_all(batch.answers, &error);
         if self.leadership.leading() == Some(batch.term) {
             self.break_chain();
         }
     }
 
-    /// At the first outcome that is not *applied*: what was staged after it builds on nothing.
+    /// Drops the staged state after a batch was not applied, because all later batches build on it.
     fn break_chain(&mut self) {
-        if !matches!(self.mode, Mode::Staging) || self.options.keeps_staged_after_refusal() {
+        if !matches!(self.mode, Mode::Staging) || self.options.fail_points().is_set("staged_kept_after_refusal") {
             return;
         }
         self.drop_staged();
@@ -379,7 +376,7 @@ impl Worker {
         true
     }
 
-    /// Refuses all that waits.
+    /// Fails all queued transactions.
     pub(super) fn refuse_queue(&mut self, error: &TxnError) {
         self.one_by_one = 0;
         for waiting in self.queue.drain(..) {
@@ -418,5 +415,72 @@ fn not_leading(leadership: &Leadership) -> TxnError {
     match leadership {
         Leadership::Stopped { why } => consensus_stopped(why),
         Leadership::Following { .. } | Leadership::Leading { .. } => TxnError::not_leader(leadership.leader()),
+    }
+}
+
+macro_rules! counters {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// The merger's counters since it started, and its current queue lengths.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        pub struct MergerStats {
+            $($(#[$doc])* pub $name: u64,)*
+        }
+
+        #[derive(Default, Debug)]
+        pub(super) struct Counters {
+            $(pub(super) $name: Counter,)*
+        }
+
+        impl Counters {
+            pub(super) fn read(&self) -> MergerStats {
+                MergerStats { $($name: self.$name.0.load(Ordering::Relaxed),)* }
+            }
+        }
+    };
+}
+
+counters! {
+    /// Batches proposed.
+    batches,
+    /// Bytes of their records.
+    record_bytes,
+    /// Transactions that were committed with a txn id.
+    committed,
+    /// Transactions answered without a log entry.
+    answered_without_entry,
+    /// Batches refused before they were appended.
+    refused_batches,
+    /// Transactions refused because disks are short of space.
+    refused_for_space,
+    /// Sessions that expired.
+    expired_sessions,
+    /// Batches whose record was void.
+    void_batches,
+    /// Batches whose outcome stayed unknown.
+    unknown_batches,
+    /// Restarts from the applied state, after staged batches were dropped.
+    broken_chains,
+    /// Quorum rounds for read-only answers.
+    confirm_rounds,
+    /// Batches in flight now.
+    in_flight,
+    /// Transactions currently queued.
+    queued,
+    /// Read-only answers that currently await confirmation.
+    held,
+    /// Read-only answers currently remembered for session retries.
+    remembered,
+}
+
+#[derive(Default, Debug)]
+pub(super) struct Counter(AtomicU64);
+
+impl Counter {
+    pub(super) fn add(&self, amount: usize) {
+        self.0.fetch_add(amount as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn set(&self, value: usize) {
+        self.0.store(value as u64, Ordering::Relaxed);
     }
 }

@@ -1,35 +1,25 @@
-//! What becomes of a copy of a transaction: see the table in the module's documentation.
+//! Decides whether a copy of a transaction is executed. The parent module has the decision table.
 
 use calamus_engine::txn::Batch;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{Operation, TxnRequest, TxnResponse, TxnSession};
 
-use super::Sessions;
+use super::MAX_AHEAD;
 use super::layout::{Final, SessionId, StoredOutcome, TREE, fingerprint};
-use super::limits::MAX_AHEAD;
-use super::table::{CopyOf, TableError};
+use super::table::{Permit, SessionTxn, Sessions, TableError};
 use crate::error::{TxnError, reason};
 
-/// A copy may be executed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Permit {
-    pub(crate) copy: CopyOf,
-    pub(super) fingerprint: u64,
-    /// What the client says, or has said in this term: what is below needs no outcome.
-    pub(super) floor: u64,
-}
-
-/// What becomes of a copy.
+/// The decision for one copy.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// It is executed.
+    /// Execute the copy.
     Run(Permit),
-    /// It is not, and this is its answer, once it is confirmed.
+    /// Do not execute it. Send this answer after confirmation.
     Answer(Result<TxnResponse, TxnError>),
 }
 
-/// Whether these numbers can name a transaction; else what is wrong with them.
+/// Validates the sequence numbers of a transaction.
 pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
     let TxnSession { sequence, lowest_unanswered: lowest, .. } = *session;
     if lowest == 0 || lowest > sequence {
@@ -46,7 +36,7 @@ pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
     Ok(())
 }
 
-/// The operation on sessions that a transaction consists of, if it is one.
+/// Returns the session operation, if the request consists of exactly one.
 pub(crate) fn session_operation(request: &TxnRequest) -> Option<&SessionKind> {
     let alone = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
     match &request.operations[..] {
@@ -59,8 +49,8 @@ pub(super) fn no_such_session(id: SessionId) -> TxnError {
     TxnError::unknown(
         reason::NO_SUCH_SESSION,
         format!(
-            "there is no session {}: it was closed, or not used for as long as it lives, or the database was restored; \
-             nothing was run now, and what was sent in it before may be committed or not: read to find out",
+            "there is no session {}: it was closed, or it expired, or the database was restored; \
+             nothing was run now, and its earlier transactions may or may not be committed: read to find out",
             id.0
         ),
     )
@@ -70,8 +60,8 @@ pub(super) fn already_answered(sequence: u64, floor: u64) -> TxnError {
     TxnError::unknown(
         reason::SEQUENCE_ANSWERED,
         format!(
-            "the client has said that it has its answers to all below sequence {floor}, and so to {sequence}; nothing was run \
-             now; what became of it then is not kept"
+            "the client has acknowledged all answers below sequence {floor}, including {sequence}; nothing was run \
+             now; its outcome is no longer stored"
         ),
     )
 }
@@ -89,13 +79,13 @@ fn another_transaction(sequence: u64) -> TxnError {
 fn resolved(sequence: u64) -> TxnError {
     TxnError::invalid(
         reason::RESOLVED,
-        format!("sequence {sequence} was resolved as not committed, for ever; send the transaction as a new one"),
+        format!("sequence {sequence} was resolved as not committed, which is final; send the transaction as a new one"),
     )
 }
 
 impl Sessions {
-    /// Decides on a copy. Says nothing of terms: whoever calls has refused copies that name another one.
-    pub(crate) fn judge(
+    /// Decides whether to execute a copy. The caller has already rejected copies that name another term.
+    pub(crate) fn decide(
         &mut self,
         batch: &Batch,
         request: &TxnRequest,
@@ -103,11 +93,11 @@ impl Sessions {
         now_micros: u64,
     ) -> Result<Verdict, TableError> {
         let TxnSession { sequence, lowest_unanswered: lowest, .. } = session;
-        let copy = CopyOf { session: SessionId(session.id), sequence };
-        if !self.table.find(batch, copy.session)? {
+        let copy = SessionTxn { session: SessionId(session.id), sequence };
+        if !self.find(batch, copy.session)? {
             return Ok(Verdict::Answer(Err(no_such_session(copy.session))));
         }
-        let floor = self.table.used(copy.session, lowest, now_micros);
+        let floor = self.used(copy.session, lowest, now_micros);
         if sequence < floor {
             return Ok(Verdict::Answer(Err(already_answered(sequence, floor))));
         }
@@ -115,23 +105,23 @@ impl Sessions {
         if let Some(stored) = self.stored_outcome(batch, copy)? {
             return Ok(Verdict::Answer(repeat(stored, fingerprint, sequence)));
         }
-        if let Some(told) = self.table.memory.get(&copy.session).and_then(|memory| memory.told.get(&sequence)) {
-            let same = told.fingerprint == fingerprint;
-            let answer = if same { told.answer.clone() } else { Err(another_transaction(sequence)) };
+        if let Some(earlier) = self.memory.get(&copy.session).and_then(|memory| memory.answers.get(&sequence)) {
+            let same = earlier.fingerprint == fingerprint;
+            let answer = if same { earlier.answer.clone() } else { Err(another_transaction(sequence)) };
             return Ok(Verdict::Answer(answer));
         }
-        let limits = self.table.limits;
-        let held = self.table.stored(copy.session).held_bytes(floor);
+        let limits = self.limits;
+        let held = self.stored(copy.session).held_bytes(floor);
         // The lowest sequence always runs: only its answer lets the client release the others.
         if held >= limits.stored_bytes && sequence > floor {
             let text = format!(
-                "the session has {held} bytes of answers of which its client has not said that they arrived, and {} are the \
+                "the session has {held} bytes of answers that its client has not acknowledged, and {} is the \
                  limit; nothing was changed; answer lower sequences first",
                 limits.stored_bytes
             );
             return Ok(Verdict::Answer(Err(TxnError::not_committed(reason::SESSION_FULL, text))));
         }
-        if !self.table.has_room() {
+        if !self.can_remember() {
             let text =
                 "the leader remembers as many answers of sessions as it can; nothing was changed, send it again later";
             return Ok(Verdict::Answer(Err(TxnError::not_committed(reason::OVERLOADED, text))));
@@ -140,8 +130,12 @@ impl Sessions {
     }
 
     /// The outcome of a transaction in the staged state.
-    pub(super) fn stored_outcome(&mut self, batch: &Batch, copy: CopyOf) -> Result<Option<StoredOutcome>, TableError> {
-        if !self.table.stored(copy.session).outcomes.contains_key(&copy.sequence) {
+    pub(super) fn stored_outcome(
+        &mut self,
+        batch: &Batch,
+        copy: SessionTxn,
+    ) -> Result<Option<StoredOutcome>, TableError> {
+        if !self.stored(copy.session).outcomes.contains_key(&copy.sequence) {
             return Ok(None);
         }
         let Some(entry) = batch.get(TREE, &copy.session.outcome_key(copy.sequence))? else { return Ok(None) };

@@ -7,24 +7,24 @@
 //! 02 | session, 8 bytes | sequence, 8     an outcome:    version 1 | kind 1 | lowest unanswered 8 | fingerprint 8 | answer
 //! ```
 //!
-//! In keys numbers are big endian, so the outcomes of a session stand together in the order of their sequences, and to
-//! drop all below one is one range delete. In values they are little endian.
+//! Numbers in keys are big endian, so a session's outcomes are adjacent and ordered by sequence, and one range delete
+//! drops all below the floor. Numbers in values are little endian.
 //!
-//! A session's number is, from the top: 24 bits that stand for the timeline, 40 bits of the counter. So no number is used
-//! again, not on a timeline that begins behind a restore either, where the counter is an older one.
+//! The top 24 bits of a session id are derived from the timeline, and the low 40 bits are the counter. Ids are
+//! therefore not reused after a restore, although the counter goes back.
 //!
-//! The kinds of outcomes: 1, committed: the answer is a `TxnResponse` as protobuf. 2, not committed and never to be:
-//! there is no answer. The fingerprint is xxh3 over what the transaction asks for; 0 where that is not known.
+//! Outcome kind 1 means committed, and the answer is a protobuf `TxnResponse`. Kind 2 means never committed and has no
+//! answer. The fingerprint is the xxh3 hash of the request, or 0 if unknown.
 
 use calamus_engine::ids::Timeline;
 use calamus_proto::v1::{TxnRequest, TxnResponse};
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The tree.
+/// The name of the tree.
 pub const TREE: &str = "$sessions";
 
-/// The version that stands before each value.
+/// The format version, in the first byte of each value.
 const VERSION: u8 = 1;
 /// The bytes of a session's value.
 const SESSION_BYTES: usize = 17;
@@ -32,7 +32,7 @@ const SESSION_BYTES: usize = 17;
 const OUTCOME_BYTES: usize = 18;
 const COMMITTED: u8 = 1;
 const NEVER: u8 = 2;
-/// How many bits of a session's number count the sessions.
+/// The width of the counter in a session id.
 const COUNTER_BITS: u32 = 40;
 
 /// The key of the counter.
@@ -40,15 +40,15 @@ pub const COUNTER_KEY: [u8; 1] = [0];
 /// The first key of sessions.
 pub const FIRST_SESSION_KEY: [u8; 1] = [1];
 
-/// A session's number.
+/// The id of a session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
 
 impl SessionId {
-    /// The session that is opened as number `count` on a timeline.
+    /// The id of the `count`-th session, opened on `timeline`.
     #[must_use]
     pub fn new(timeline: Timeline, count: u64) -> Self {
-        assert!(count >> COUNTER_BITS == 0, "a million million sessions are enough for any database");
+        assert!(count >> COUNTER_BITS == 0, "the session counter fits in 40 bits");
         Self(u64::from(timeline_bits(timeline)) << COUNTER_BITS | count)
     }
 
@@ -75,7 +75,7 @@ impl SessionId {
         key
     }
 
-    /// The session whose key this is.
+    /// Parses a session key.
     #[must_use]
     pub fn from_key(key: &[u8]) -> Option<Self> {
         match key {
@@ -92,23 +92,23 @@ impl SessionId {
     }
 }
 
-/// Drawn timelines are 64 random bits; the first one is 1.
+/// Folds a timeline into 24 bits. The first timeline is 1; later ones are 64 random bits.
 fn timeline_bits(timeline: Timeline) -> u32 {
     let folded = timeline.0 ^ (timeline.0 >> 24) ^ (timeline.0 >> 48);
     (folded & 0x00ff_ffff) as u32
 }
 
-/// A session, as it stands in the tree.
+/// The stored form of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionRecord {
-    /// How long it lives without being used, in milliseconds.
+    /// The idle time after which it expires, in milliseconds.
     pub ttl_millis: u64,
     /// When it was opened, in microseconds since 1970.
     pub opened_micros: u64,
 }
 
 impl SessionRecord {
-    /// Its bytes.
+    /// Encodes the session.
     #[must_use]
     pub fn encode(&self) -> [u8; SESSION_BYTES] {
         let mut bytes = [VERSION; SESSION_BYTES];
@@ -117,10 +117,10 @@ impl SessionRecord {
         bytes
     }
 
-    /// From its bytes.
+    /// Decodes a session.
     ///
     /// # Errors
-    /// When they are not a session of this version.
+    /// If the length or the version is wrong.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() != SESSION_BYTES || bytes[0] != VERSION {
             return Err(format!("a session has {} bytes and is of version {:?}", bytes.len(), bytes.first()));
@@ -129,28 +129,28 @@ impl SessionRecord {
     }
 }
 
-/// What became of a transaction of a session, for ever.
+/// The final outcome of a session transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Final {
-    /// It is committed, and this is its answer.
+    /// Committed, with this response.
     Committed(TxnResponse),
-    /// It is not, and never will be.
+    /// Not committed, and never will be.
     Never,
 }
 
-/// An outcome, as it stands in the tree.
+/// The stored form of an outcome.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StoredOutcome {
-    /// The highest that the client had said to be the lowest sequence without an answer: all below may be dropped.
+    /// The session's floor when this outcome was stored. Outcomes below it may be dropped.
     pub lowest_unanswered: u64,
-    /// Of the transaction; 0 if it is not known.
+    /// The fingerprint of the request, or 0 if unknown.
     pub fingerprint: u64,
     /// The outcome.
     pub outcome: Final,
 }
 
 impl StoredOutcome {
-    /// Its bytes.
+    /// Encodes the outcome.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (kind, answer) = match &self.outcome {
@@ -162,21 +162,21 @@ impl StoredOutcome {
         bytes.extend(self.lowest_unanswered.to_le_bytes());
         bytes.extend(self.fingerprint.to_le_bytes());
         if let Some(answer) = answer {
-            answer.encode(&mut bytes).expect("a vector has room");
+            answer.encode(&mut bytes).expect("a vector grows as needed");
         }
         bytes
     }
 
-    /// From its bytes.
+    /// Decodes an outcome.
     ///
     /// # Errors
-    /// When they are not an outcome of this version.
+    /// If the bytes are malformed or have another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let lowest_unanswered = Self::lowest_unanswered(bytes)?;
         let outcome = match bytes[1] {
             COMMITTED => {
                 let answer = TxnResponse::decode(&bytes[OUTCOME_BYTES..]);
-                Final::Committed(answer.map_err(|error| format!("the answer in an outcome is none: {error}"))?)
+                Final::Committed(answer.map_err(|error| format!("the stored answer is malformed: {error}"))?)
             }
             NEVER if bytes.len() == OUTCOME_BYTES => Final::Never,
             kind => return Err(format!("an outcome is of kind {kind} and has {} bytes", bytes.len())),
@@ -184,7 +184,7 @@ impl StoredOutcome {
         Ok(Self { lowest_unanswered, fingerprint: u64_at(bytes, 10), outcome })
     }
 
-    /// What an outcome says of lower sequences, without its answer being looked at.
+    /// Reads the floor from an encoded outcome without decoding its answer.
     ///
     /// # Errors
     /// When the bytes are not an outcome of this version.
@@ -200,7 +200,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
-/// A hash of what a transaction asks for: not of how long it may take, or as what it was sent.
+/// Hashes the guards and operations of a request, but not its timeout or session.
 #[must_use]
 pub fn fingerprint(request: &TxnRequest) -> u64 {
     let mut hash = Xxh3::new();
@@ -212,17 +212,17 @@ pub fn fingerprint(request: &TxnRequest) -> u64 {
     };
     for guard in &request.guards {
         buffer.clear();
-        guard.encode(&mut buffer).expect("a vector has room");
+        guard.encode(&mut buffer).expect("a vector grows as needed");
         take(1, &buffer);
     }
     for (tag, operations) in [(2, &request.operations), (3, &request.otherwise)] {
         for operation in operations {
             buffer.clear();
-            operation.encode(&mut buffer).expect("a vector has room");
+            operation.encode(&mut buffer).expect("a vector grows as needed");
             take(tag, &buffer);
         }
     }
-    // 0 stands for one that is not known.
+    // 0 is reserved for "unknown".
     hash.digest().max(1)
 }
 

@@ -37,7 +37,7 @@ fn the_bytes_of_values() {
 }
 
 #[test]
-fn what_is_not_understood_is_an_error() {
+fn malformed_values_are_rejected() {
     let never = StoredOutcome { lowest_unanswered: 1, fingerprint: 0, outcome: Final::Never }.encode();
     for (at, byte) in [(0, 2), (1, 3), (1, 0)] {
         let mut bytes = never.clone();
@@ -51,7 +51,7 @@ fn what_is_not_understood_is_an_error() {
 }
 
 #[test]
-fn a_number_is_of_one_timeline() {
+fn a_session_id_belongs_to_one_timeline() {
     let (first, second) = (Timeline(1), Timeline(0x1234_5678_9abc_def0));
     assert!(SessionId::new(first, 1).is_of(first) && SessionId::new(second, 1).is_of(second));
     assert!(!SessionId::new(first, 1).is_of(second) && !SessionId::new(second, 1).is_of(first));
@@ -59,7 +59,7 @@ fn a_number_is_of_one_timeline() {
 }
 
 #[test]
-fn a_fingerprint_is_of_what_is_asked_for_and_of_nothing_else() {
+fn a_fingerprint_covers_only_guards_and_operations() {
     let request = TxnRequest { guards: vec![exists("t", "k", true)], ..txn(vec![put("t", "a", "1")]) };
     let of = |request: &TxnRequest| fingerprint(request);
     assert_eq!(of(&request), of(&TxnRequest { timeout_ms: 7, ..request.clone() }));

@@ -1,88 +1,110 @@
-//! What the leader knows of sessions in its term: the staged ones, as far as it has looked, and what it has told.
+//! The leader's in-memory session state, which has two parts with different lifetimes.
 //!
-//! Two lives. What is *staged* goes when staged batches are dropped, and is read again from the tree. What is
-//! *remembered* stays as long as the term: what was told cannot be taken back.
+//! The *cache* of the staged state is cleared when staged batches are dropped, and is reloaded from the tree.
+//! *Remembered answers* last for the whole term, because a sent answer cannot be taken back.
 
 use std::collections::{BTreeMap, HashMap};
 
 use calamus_engine::btree::ReadError;
-use calamus_engine::ids::{Term, Timeline};
+use calamus_engine::ids::{Term, Timeline, TxnId};
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::{TxnResponse, TxnSession};
+use prost::Message;
 
+use super::SessionLimits;
 use super::layout::{FIRST_SESSION_KEY, SessionId, SessionRecord, StoredOutcome, TREE};
-use super::limits::SessionLimits;
 use crate::error::TxnError;
 
-/// A transaction of a session.
+/// Identifies a session transaction. All of its copies have the same value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct CopyOf {
+pub(crate) struct SessionTxn {
     pub(crate) session: SessionId,
     pub(crate) sequence: u64,
 }
 
-impl From<TxnSession> for CopyOf {
+impl From<TxnSession> for SessionTxn {
     fn from(session: TxnSession) -> Self {
         Self { session: SessionId(session.id), sequence: session.sequence }
     }
 }
+/// Permission to execute a copy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Permit {
+    pub(crate) copy: SessionTxn,
+    pub(super) fingerprint: u64,
+    /// The session's floor. Outcomes below it may be dropped.
+    pub(super) floor: u64,
+}
 
-/// An answer without an entry, as it was told.
+/// Drops the results of a response that is larger than `max_bytes`, before it is stored or remembered.
+pub(super) fn limit_results(response: TxnResponse, max_bytes: usize) -> TxnResponse {
+    if response.results.is_empty() || response.encoded_len() <= max_bytes {
+        return response;
+    }
+    TxnResponse { results: Vec::new(), results_dropped: true, ..response }
+}
+
+/// A remembered answer that has no log entry.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct Remembered {
     pub(super) fingerprint: u64,
     pub(super) answer: Result<TxnResponse, TxnError>,
 }
 
-/// What a session has stored.
+/// A summary of a session's stored outcomes.
 #[derive(Default, Debug)]
 pub(super) struct Stored {
-    /// The highest of what the outcomes say to be the lowest that is unanswered.
+    /// The highest floor that any outcome records.
     pub(super) floor: u64,
-    /// Sequences with an outcome, and its bytes.
+    /// The size of each outcome in bytes, by sequence.
     pub(super) outcomes: BTreeMap<u64, usize>,
 }
 
 impl Stored {
-    /// The outcomes below `floor`: how many, and their bytes.
+    /// The number and total size of the outcomes below `floor`.
     pub(super) fn below(&self, floor: u64) -> (usize, usize) {
         self.outcomes.range(..floor).fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes))
     }
 
-    /// The bytes of the others.
+    /// The total size of the unacknowledged outcomes.
     pub(super) fn held_bytes(&self, floor: u64) -> usize {
         self.outcomes.range(floor..).map(|(_, bytes)| bytes).sum()
     }
 }
 
-/// A session that is there, in the newest staged state.
+/// A session that exists in the newest staged state.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct StagedSession {
     pub(super) ttl_millis: u64,
-    /// Read when it is first used.
+    /// Loaded on first use.
     pub(super) stored: Option<Stored>,
 }
 
-/// What the term has seen of a session.
+/// A session's activity in the current term.
 #[derive(Default, Debug)]
-pub(super) struct Memory {
+pub(super) struct TermMemory {
     pub(super) floor: u64,
     pub(super) last_used_micros: u64,
-    pub(super) told: BTreeMap<u64, Told>,
+    pub(super) answers: BTreeMap<u64, Remembered>,
 }
 
-#[derive(Debug)]
-pub(super) struct Table {
+/// The leader's view of all sessions.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    /// The cached staged state is valid only for a batch that builds on this transaction.
+    builds_on: Option<TxnId>,
+    /// Outcomes delayed by the fail point `session_result_not_in_batch`.
+    pub(super) late: Vec<([u8; 17], Vec<u8>)>,
     pub(super) limits: SessionLimits,
     term: Option<Term>,
-    /// When the term had begun: the first time that was told in it.
+    /// The first clock reading in this term.
     began_micros: Option<u64>,
-    /// All sessions that are there are in `known`.
-    listed: bool,
-    /// The timeline on which they were listed. Sessions of others are over.
+    /// Whether `known` contains all sessions.
+    pub(super) listed: bool,
+    /// The timeline at the last listing. Sessions from other timelines count as expired.
     timeline: Option<Timeline>,
-    pub(super) known: HashMap<SessionId, Known>,
-    pub(super) memory: HashMap<SessionId, Memory>,
+    pub(super) known: HashMap<SessionId, StagedSession>,
+    pub(super) memory: HashMap<SessionId, TermMemory>,
     /// How many answers are remembered.
     remembered: usize,
 }
@@ -91,7 +113,7 @@ pub(super) struct Table {
 #[derive(Debug)]
 pub(crate) enum TableError {
     Batch(BatchError),
-    /// It holds what this program does not understand.
+    /// The tree contains a value that cannot be decoded.
     Bad(String),
 }
 
@@ -113,23 +135,15 @@ impl From<String> for TableError {
     }
 }
 
-impl Table {
-    pub(super) fn new(limits: SessionLimits) -> Self {
-        Self {
-            limits,
-            term: None,
-            began_micros: None,
-            listed: false,
-            timeline: None,
-            known: HashMap::new(),
-            memory: HashMap::new(),
-            remembered: 0,
-        }
+impl Sessions {
+    pub(crate) fn new(limits: SessionLimits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
-    /// This node leads. If it led the same term before, what it told then still counts.
-    pub(super) fn begin_term(&mut self, term: Term) {
+    /// Called when this node starts leading. Remembered answers survive if the term is unchanged.
+    pub(crate) fn begin_term(&mut self, term: Term) {
         self.forget_staged();
+        self.late.clear();
         if self.term != Some(term) {
             self.term = Some(term);
             self.began_micros = None;
@@ -138,21 +152,31 @@ impl Table {
         }
     }
 
-    pub(super) fn forget_staged(&mut self) {
+    /// Clears the cache of the staged state, after a staged or open batch was dropped.
+    pub(crate) fn forget_staged(&mut self) {
         self.known.clear();
         self.listed = false;
+        self.builds_on = None;
     }
 
-    /// A session was taken out of `known` that may well be there.
-    pub(super) fn unlist(&mut self) {
-        self.listed = false;
+    /// Clears the cache unless `batch` builds on the previous batch. An entry with an unknown outcome may have been
+    /// applied in between.
+    ///
+    /// Comparing txn ids is enough, because the merger begins no batch while another entry could still be applied
+    /// under the txn id of a batch in flight (rule 3 of the merger).
+    pub(crate) fn begin_batch(&mut self, batch: &Batch) {
+        if self.builds_on != Some(batch.builds_on()) {
+            self.forget_staged();
+            self.builds_on = Some(batch.builds_on());
+        }
     }
 
-    pub(super) fn is_listed(&self) -> bool {
-        self.listed
+    /// Records the last transaction of the batch that is being staged.
+    pub(crate) fn staged(&mut self, last: TxnId) {
+        self.builds_on = Some(last);
     }
 
-    /// Makes sure that all sessions are known.
+    /// Loads all sessions into the cache.
     pub(super) fn list(&mut self, batch: &Batch) -> Result<(), TableError> {
         if self.listed {
             return Ok(());
@@ -161,7 +185,7 @@ impl Table {
             let mut there = cursor.seek(&FIRST_SESSION_KEY)?;
             while there && let Some(id) = SessionId::from_key(cursor.key()) {
                 let record = SessionRecord::decode(&cursor.value().to_vec()?)?;
-                self.known.entry(id).or_insert(Known { ttl_millis: record.ttl_millis, stored: None });
+                self.known.entry(id).or_insert(StagedSession { ttl_millis: record.ttl_millis, stored: None });
                 there = cursor.next()?;
             }
         }
@@ -170,7 +194,7 @@ impl Table {
         Ok(())
     }
 
-    /// Whether there is such a session; what it has stored is read then.
+    /// Returns whether the session exists, and loads its outcomes if so.
     pub(super) fn find(&mut self, batch: &Batch, id: SessionId) -> Result<bool, TableError> {
         if !id.is_of(batch.timeline()) {
             return Ok(false);
@@ -181,7 +205,7 @@ impl Table {
             }
             let Some(entry) = batch.get(TREE, &id.key())? else { return Ok(false) };
             let record = SessionRecord::decode(&entry.value.to_vec()?)?;
-            self.known.insert(id, Known { ttl_millis: record.ttl_millis, stored: None });
+            self.known.insert(id, StagedSession { ttl_millis: record.ttl_millis, stored: None });
         }
         let known = self.known.get_mut(&id).expect("it is known");
         if known.stored.is_none() {
@@ -194,62 +218,68 @@ impl Table {
         self.known.get_mut(&id).and_then(|known| known.stored.as_mut()).expect("it was found")
     }
 
-    /// A session is used, by a client that has its answers to all below `lowest`. Returns the floor.
+    /// Records a use of the session that acknowledges all sequences below `lowest`. Returns the floor.
     pub(super) fn used(&mut self, id: SessionId, lowest: u64, now_micros: u64) -> u64 {
         self.began_micros.get_or_insert(now_micros);
         let stored = self.stored(id).floor;
         let memory = self.memory.entry(id).or_default();
         memory.last_used_micros = memory.last_used_micros.max(now_micros);
         memory.floor = memory.floor.max(stored).max(lowest);
-        let kept = memory.told.split_off(&memory.floor);
-        self.remembered -= std::mem::replace(&mut memory.told, kept).len();
+        let kept = memory.answers.split_off(&memory.floor);
+        self.remembered -= std::mem::replace(&mut memory.answers, kept).len();
         memory.floor
     }
 
     /// Whether another answer can be remembered.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn can_remember(&self) -> bool {
         self.remembered < self.limits.remembered
     }
 
-    /// An answer is told, or will be once it is confirmed.
-    pub(super) fn remember(&mut self, copy: CopyOf, told: Told) {
-        let memory = self.memory.entry(copy.session).or_default();
-        self.remembered += usize::from(memory.told.insert(copy.sequence, told).is_none());
+    /// Remembers a final answer that has no log entry. Must be called before the answer is sent.
+    pub(crate) fn remember(&mut self, permit: &Permit, answer: &Result<TxnResponse, TxnError>) {
+        if answer.as_ref().is_err_and(|error| error.retryable) {
+            return;
+        }
+        let answer = answer.clone().map(|response| limit_results(response, self.limits.remembered_bytes));
+        let remembered = Remembered { fingerprint: permit.fingerprint, answer };
+        let memory = self.memory.entry(permit.copy.session).or_default();
+        self.remembered += usize::from(memory.answers.insert(permit.copy.sequence, remembered).is_none());
     }
 
-    /// An answer is not told after all.
-    pub(super) fn forget(&mut self, copy: CopyOf) {
-        if let Some(memory) = self.memory.get_mut(&copy.session) {
-            self.remembered -= usize::from(memory.told.remove(&copy.sequence).is_some());
+    /// Forgets remembered answers that will not be sent after all.
+    pub(crate) fn forget(&mut self, copies: impl IntoIterator<Item = SessionTxn>) {
+        for copy in copies {
+            let removed = self.memory.get_mut(&copy.session).and_then(|memory| memory.answers.remove(&copy.sequence));
+            self.remembered -= usize::from(removed.is_some());
         }
     }
 
-    pub(super) fn remembered(&self) -> usize {
+    pub(crate) fn remembered(&self) -> usize {
         self.remembered
     }
 
-    /// A session that is neither staged nor applied needs no memory: its number never comes again. Nothing is done before
-    /// all that are staged are known.
-    pub(super) fn sweep(&mut self, mut is_applied: impl FnMut(SessionId) -> bool) {
+    /// Forgets the answers of sessions that exist in neither the staged nor the applied state. Their ids are never
+    /// reused. A removal that is only staged may still be dropped, so it does not count. Requires a complete cache.
+    pub(crate) fn sweep(&mut self, mut is_applied: impl FnMut(SessionId) -> bool) {
         if !self.listed {
             return;
         }
         let (known, remembered) = (&self.known, &mut self.remembered);
         self.memory.retain(|id, memory| {
             let stays = known.contains_key(id) || is_applied(*id);
-            *remembered -= if stays { 0 } else { memory.told.len() };
+            *remembered -= if stays { 0 } else { memory.answers.len() };
             stays
         });
     }
 
-    /// The sessions that nobody used for as long as they live.
+    /// The sessions that have been idle for their time to live.
     pub(super) fn expired(&mut self, now_micros: u64) -> impl Iterator<Item = SessionId> + '_ {
         let began = *self.began_micros.get_or_insert(now_micros);
         let (known, memory, timeline) = (&self.known, &self.memory, self.timeline);
         known.iter().filter_map(move |(id, known)| {
             let used = memory.get(id).map_or(0, |memory| memory.last_used_micros);
             let end = used.max(began).saturating_add(known.ttl_millis.saturating_mul(1_000));
-            // One of before a restore is not there for anybody, and must not take the room of others.
+            // A session from before a restore is unusable and must not count towards the limit.
             let elsewhere = timeline.is_some_and(|timeline| !id.is_of(timeline));
             (elsewhere || now_micros > end).then_some(*id)
         })

@@ -17,7 +17,7 @@ fn sample() -> Membership {
 }
 
 #[test]
-fn the_bytes_are_these_for_ever() {
+fn the_encoding_matches_the_golden_bytes() {
     #[rustfmt::skip]
     let golden: &[u8] = &[
         b'C', b'M', b'B', b'1', 2, 0, 4, 0,
@@ -39,10 +39,10 @@ fn the_empty_membership_survives() {
 }
 
 #[test]
-fn every_shorter_part_is_refused_and_so_is_a_longer_one() {
+fn truncated_and_overlong_input_is_rejected() {
     let bytes = encode(&sample());
     for length in 0..bytes.len() {
-        assert!(decode(&bytes[..length]).is_err(), "{length} of {} bytes were taken", bytes.len());
+        assert!(decode(&bytes[..length]).is_err(), "{length} of {} bytes were accepted", bytes.len());
     }
     let mut longer = bytes.to_vec();
     longer.push(0);
@@ -56,7 +56,7 @@ fn no_flipped_bit_makes_it_panic_and_structure_is_checked() {
         let mut bad = bytes.to_vec();
         bad[bit / 8] ^= 1 << (bit % 8);
         if let Ok(other) = decode(&bad) {
-            assert_ne!(other, sample(), "bit {bit} means nothing");
+            assert_ne!(other, sample(), "bit {bit} is ignored");
         }
     }
 }
