@@ -18,8 +18,8 @@ use std::sync::Arc;
 use calamus_engine::backup::{BackupOptions, Backups};
 use calamus_engine::{Disk, StorageError};
 use calamus_replication::Node;
-use calamus_replication::seeding::SeedFrom;
-use calamus_replication::seeding::archive::SeedArchive;
+use calamus_replication::cluster::seeding::SeedFrom;
+use calamus_replication::cluster::seeding::archive::SeedArchive;
 use tracing::{info, warn};
 
 use crate::backup::targets::{PlaceUrl, Targets};

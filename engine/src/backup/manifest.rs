@@ -1,4 +1,4 @@
-//! The JSON objects of a backup: the [`Manifest`] of a complete one, and the [`ResumePoint`] of an unfinished one.
+//! The JSON objects of a backup: the [`Manifest`] of a complete one, and the [`BackupResume`] of an unfinished one.
 //!
 //! ```text
 //! indented JSON, with the field names of the struct
@@ -281,7 +281,7 @@ impl Manifest {
 /// It is updated after each complete part of pages. A resumed backup reads all frames again, from the checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ResumePoint {
+pub(super) struct BackupResume {
     pub(super) format: u32,
     pub(super) id: String,
     pub(super) kind: BackupKind,
@@ -303,7 +303,7 @@ pub(super) struct ResumePoint {
     pub(super) parts: Vec<PartInfo>,
 }
 
-impl ResumePoint {
+impl BackupResume {
     /// A backup of `engine` that starts at `start` and has no parts yet.
     pub(super) fn new(engine: &Engine, id: &BackupId, kind: BackupKind, start: &AppliedState, page_count: u32) -> Self {
         Self {

@@ -27,7 +27,7 @@ use super::catalog::{Backup, Catalog, Chain};
 use super::chunk::{self, ChunkKind, PageBuffer, RawChunk, part_header};
 use super::error::BackupError;
 use super::id::BackupId;
-use super::manifest::{BackupKind, Manifest, Membership, Parent, PartInfo, Position, ResumePoint};
+use super::manifest::{BackupKind, BackupResume, Manifest, Membership, Parent, PartInfo, Position};
 use super::progress::{Meter, OnProgress, Stage};
 use super::store::{ObjectWriter, StoreError};
 use crate::engine::{Engine, Pin, PinError};
@@ -176,7 +176,7 @@ impl Backups {
             None => {
                 let id = BackupId::of_full(self.clock.wall_micros(), self.clock.draw(), catalog.newest_id().as_ref());
                 let source = engine.seed_source(self.options.hold_bytes)?;
-                (ResumePoint::new(engine, &id, BackupKind::Full, source.checkpoint(), source.page_count()), source)
+                (BackupResume::new(engine, &id, BackupKind::Full, source.checkpoint(), source.page_count()), source)
             }
         };
         let mut source = source.until_applied();
@@ -192,11 +192,11 @@ impl Backups {
     }
 
     /// The newest interrupted full backup of this cluster, if it is newer than every complete backup.
-    fn newest_interrupted(&self, engine: &Engine, catalog: &Catalog) -> Result<Option<ResumePoint>, BackupError> {
+    fn newest_interrupted(&self, engine: &Engine, catalog: &Catalog) -> Result<Option<BackupResume>, BackupError> {
         let newest = catalog.manifests().map(Manifest::backup_id).max();
         let unfinished = catalog.leftovers.iter().rev().filter(|leftover| !leftover.expired);
         for leftover in unfinished.take_while(|leftover| Some(&leftover.id) > newest.as_ref()) {
-            if let Some(point) = ResumePoint::read(&*self.store, &leftover.id)?
+            if let Some(point) = BackupResume::read(&*self.store, &leftover.id)?
                 && point.kind == BackupKind::Full
                 && point.database_id == engine.database_id().0
                 && point.cluster_id == engine.identity().cluster_id.0
@@ -307,7 +307,7 @@ pub(super) struct BackupWriter<'w> {
     pub(super) id: BackupId,
     parent: Option<Parent>,
     /// The start of the backup, and the output so far.
-    point: ResumePoint,
+    point: BackupResume,
     /// The first frame that is not in a complete part.
     pub(super) saved: LogIndex,
     tracker: StateTracker,
@@ -318,7 +318,7 @@ pub(super) struct BackupWriter<'w> {
 
 impl<'w> BackupWriter<'w> {
     /// Step 1: starts or resumes a backup at `point`.
-    fn begin(backups: &'w Backups, point: ResumePoint, parent: Option<Parent>) -> Result<Self, BackupError> {
+    fn begin(backups: &'w Backups, point: BackupResume, parent: Option<Parent>) -> Result<Self, BackupError> {
         let id = BackupId::parse(&point.id).expect("the id was generated, or checked when it was read");
         point.put(&*backups.store, &id)?;
         let tracker = StateTracker { state: point.start_state(), timeline: Timeline(point.timeline) };
@@ -334,7 +334,7 @@ impl<'w> BackupWriter<'w> {
         id: &BackupId,
     ) -> Result<Self, BackupError> {
         assert!(parent.manifest.sealed, "a manifest that is referred to by hash must not change");
-        let point = ResumePoint::new(engine, id, BackupKind::Incremental, &parent.manifest.end_state(), 0);
+        let point = BackupResume::new(engine, id, BackupKind::Incremental, &parent.manifest.end_state(), 0);
         Self::begin(backups, point, Some(Parent { id: parent.manifest.id.clone(), manifest: parent.manifest_hash }))
     }
 

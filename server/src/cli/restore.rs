@@ -12,7 +12,7 @@ use calamus_engine::backup::{
     BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport, StoreError,
 };
 use calamus_engine::{Disk, RealDisk, TxnId};
-use calamus_replication::membership;
+use calamus_replication::cluster::membership;
 use clap::Args;
 use serde_json::json;
 

@@ -409,6 +409,7 @@ impl Drop for SeedReceiver {
 /// Stops the old generation after a failed switch. The next start may read the new generation, which would lack any
 /// write acknowledged from now on.
 fn stop(core: &Core, old: &Store, error: &StorageError) {
+    // `Core::fail` would take the store lock, which the caller holds.
     core.failed.lock().get_or_insert_with(|| error.clone());
     let (sender, stopped) = mpsc::channel();
     let why = error.clone();
