@@ -1,14 +1,39 @@
-//! The paths of the first release. Each leads to the item that it always led to.
+//! The names and paths of the first release.
+//!
+//! The compiler does not yet warn about deprecated re-exports. Type aliases would warn, but they would break tuple
+//! constructors and imports of enum variants.
 
-pub use calamus_disk::{self as env, error, ids};
-
-pub use crate::care::{self as offline, verify};
+#[deprecated(note = "use `care::verify`")]
+pub use crate::care::verify::{CheckReport, Problem, ProblemKind, Progress};
+#[deprecated(note = "use `care`")]
+pub use crate::care::{
+    self as offline, DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport, Salvaged,
+    check_directory, salvage, verify,
+};
+#[deprecated(note = "use `engine`")]
 pub use crate::engine::{recovery, scrub};
-pub use crate::replica::{feed, seed};
+#[deprecated(note = "use `replica`")]
+pub use crate::replica::{
+    Applied, AppliedState, ApplyError, BLOCK_BYTES, BatchId, CHAIN_START, CheckpointReport, ClusterId, Damage,
+    DamageCounts, DamagedPart, DatabaseId, Digest, DirectoryDamage, DiskFile, DiskFull, Done, Engine, EngineStatus,
+    FileMap, Footprint, FoundBy, Frame, FrameError, FrameHeader, FrameKind, Generation, JournalMode, JournalOptions,
+    JournalPosition, JournalTail, LogId, LogIndex, LogState, MAX_PAYLOAD_BYTES, NodeIdentity, OpenMode, OperationKind,
+    OperationView, PageDiff, PageNumber, Payload, Pin, PinError, PinInfo, Published, RaftId, ReaderInfo, Record,
+    RecordError, RecordHeader, RecoveryReport, RepairError, ScrubReport, ScrubStatus, Shortage, SlotDamage, Space,
+    SpaceLevel, SpaceOptions, Staged, StagedState, TailCloser, TailError, TailNext, Term, Timeline, ValueAt, Vote,
+    feed, seed,
+};
+#[deprecated(note = "use `store`")]
 pub use crate::store::{damage, slots, versions};
-pub use crate::tree::{alloc, btree, page};
+#[deprecated(note = "use `tree`")]
+pub use crate::tree::{Chunks, Keys, Range, ValueChunk, ValuesCursor, alloc, btree, page};
+#[deprecated(note = "use `txn`")]
+pub use crate::txn::{BatchPages, Reserved, TreeView, WriteCursor};
+#[deprecated(note = "use the crate `calamus-disk`")]
+pub use calamus_disk::{self as env, error, ids};
 
 #[doc(hidden)]
 pub mod checkpoint {
+    #[deprecated(note = "use `store::meta`")]
     pub use crate::store::meta::{self, NodeMeta};
 }

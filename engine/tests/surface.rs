@@ -1,14 +1,14 @@
-//! What a user of the crate sees: every name that is promised (see "What is stable" on the crate's front page), and a
-//! database driven by those names alone. A name that goes, or a type that cannot be written down any more, breaks the build.
+//! The public names of the crate: the documented root, and every root name of the first release. Removing a name breaks
+//! the build of this file.
+#![allow(deprecated)]
 
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[allow(unused_imports, reason = "some are only named: that they can be is what is tested")]
+#[allow(unused_imports, reason = "the import is the test")]
 use calamus_engine::{
     Applied, AppliedState, ApplyError, BLOCK_BYTES, Batch, BatchError, BatchId, BatchPages, CHAIN_START, CheckReport,
     CheckpointReport, Chunks, ClusterId, Committed, Cursor, Damage, DamageCounts, DamagedPart, Database, DatabaseId,
@@ -26,33 +26,51 @@ use calamus_engine::{
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The names that `use` items of a source bring, each of which begins with `opening`.
-fn names<'s>(source: &'s str, opening: &str) -> BTreeSet<&'s str> {
-    let lists = source.split(opening).skip(1).filter_map(|rest| rest.split(';').next());
-    lists
-        .flat_map(|list| list.trim_end_matches('}').rsplit('{').next().unwrap_or_default().split(','))
-        .map(|name| name.rsplit("::").next().unwrap_or_default())
-        .map(|name| name.rsplit(" as ").next().unwrap_or_default().trim())
-        .filter(|name| !name.is_empty())
-        .collect()
+macro_rules! root_names {
+    ($($name:ident)*) => {
+        #[allow(unused_imports, reason = "the import is the test")]
+        use calamus_engine::{$($name as _),*};
+        const ROOT_NAMES: &[&str] = &[$(stringify!($name)),*];
+    };
+}
+
+root_names! {
+    Batch BatchError Committed Cursor Database Disk DropProgress Durability EngineOptions Entries Entry KeyValue
+    MAX_KEY_BYTES MAX_NAME_BYTES MAX_VALUE_BYTES OpenError ReadError ReadTxn RealDisk Savepoint Snapshot StorageError
+    Tree TreeInfo TreeKind Txn TxnId Value WriteError WriteTxn
+}
+
+#[allow(unused_imports, reason = "the import is the test")]
+use calamus_engine::{
+    alloc, backup, btree, checkpoint, damage, database, engine, env, error, feed, ids, journal, offline, page,
+    recovery, scrub, seed, slots, space, store, txn, verify, versions,
+};
+
+#[test]
+fn the_root_documents_at_most_thirty_names() {
+    let (_, exports) = include_str!("../src/lib.rs").split_once("#[doc(inline)]").expect("the root has exports");
+    let paths = exports.split([',', '}', ';']).filter_map(|path| path.rsplit([':', '{']).next());
+    let mut names: Vec<&str> = paths.map(str::trim).filter(|name| !name.is_empty()).collect();
+    names.sort_unstable();
+    assert_eq!(names, ROOT_NAMES, "list new names here, and remove a name only in a breaking release");
+    assert!(names.len() <= 30, "names that embedding programs rarely need belong in a module");
 }
 
 #[test]
-fn this_file_names_all_that_is_promised() {
-    let promised = names(include_str!("../src/lib.rs"), "\npub use ");
-    let named = names(include_str!("surface.rs"), "\nuse calamus_engine::");
-    assert!(promised.len() > 100, "{promised:?}");
-    assert_eq!(
-        promised, named,
-        "name here what the crate's root has got, and take a name off in a breaking version only"
-    );
-}
-
-#[test]
-fn threads_may_share_what_is_open() {
+fn handles_and_errors_are_send_and_sync() {
     fn shared<T: Send + Sync>() {}
     fn errors<T: Error + Send + Sync + 'static>() {}
-    shared::<(Database, Engine, ReadTxn, EngineOptions, EngineStatus, Pin, TailCloser, RealDisk)>();
+    shared::<(
+        Database,
+        calamus_engine::Snapshot,
+        Engine,
+        ReadTxn,
+        EngineOptions,
+        EngineStatus,
+        Pin,
+        TailCloser,
+        RealDisk,
+    )>();
     let _ = (errors::<OpenError>, errors::<WriteError>, errors::<BatchError>, errors::<ReadError>);
     let _ = (errors::<StorageError>, errors::<ApplyError>, errors::<SalvageError>, errors::<RepairError>);
     let _ = (errors::<TailError>, errors::<PinError>, errors::<FrameError>, errors::<RecordError>, errors::<DiskFull>);
@@ -84,12 +102,12 @@ fn read(snapshot: &ReadTxn) -> Result<()> {
     let Some(Entry { value, version, .. }) = snapshot.get("birds", b"heron")? else { panic!("it was put") };
     assert_eq!(value.to_vec()?, b"grey");
     assert!(version <= snapshot.txn_id());
-    let tree: TreeView<'_> = snapshot.open_tree("birds")?.expect("it was made");
+    let tree: TreeView<'_> = snapshot.open_tree("birds")?.expect("the tree exists");
     let mut cursor: Cursor<'_, ReadTxn> = tree.cursor();
     assert!(cursor.seek(b"i")? && cursor.key() == b"swift");
     let mut range: Range<'_, ReadTxn> = tree.range(Bound::Unbounded, Bound::Excluded(b"swift"));
     assert!(range.next()? && !range.next()?);
-    let mut keys: Keys<'_, ReadTxn> = snapshot.keys("colours")?.expect("it was made");
+    let mut keys: Keys<'_, ReadTxn> = snapshot.keys("colours")?.expect("the tree exists");
     assert!(keys.first()?);
     let mut values: ValuesCursor<'_, ReadTxn> = keys.values()?;
     assert!(values.first()? && values.value() == b"grey");
@@ -98,7 +116,7 @@ fn read(snapshot: &ReadTxn) -> Result<()> {
     Ok(())
 }
 
-/// What a transaction that runs `work` fails with.
+/// The error of a transaction that runs `work`.
 fn refused(database: &Database, work: impl Fn(&mut Batch) -> std::result::Result<(), BatchError>) -> BatchError {
     match database.write(|batch| work(batch)) {
         Err(WriteError::Batch(error)) => error,
@@ -107,7 +125,7 @@ fn refused(database: &Database, work: impl Fn(&mut Batch) -> std::result::Result
 }
 
 #[test]
-fn a_database_is_driven_by_these_names() -> Result<()> {
+fn the_released_names_drive_a_database() -> Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let home = tempfile::tempdir()?;
     let (directory, copy) = (home.path().join("birds"), home.path().join("copy"));

@@ -1,53 +1,45 @@
-//! Merged commits: transactions of many threads share a batch, a frame, a write and a sync.
+//! Group commit: transactions of many threads share a batch, a frame, a write and a sync.
 //!
-//! # The order of things
+//! # Protocol
 //!
-//! A transaction runs on the thread that asked for it, one at a time, in the *open group*: a batch, and those who wait
-//! for its outcome. Whoever has run its transaction and finds nobody leading, leads: it takes the open group, seals its
-//! batch, appends the frame, and, if anybody in the group wants it durable, writes and syncs the journal itself; then it
-//! applies the frame and tells the group. Meanwhile others run their transactions in the next group, on top of the
-//! staged state, and the first of them that finds nobody leading takes that. Nobody waits for others to come, and a
-//! thread alone does everything itself, with no way to another thread and back.
+//! Transactions run one at a time, each on its caller's thread, in the *open group*. A thread that has run its
+//! transaction becomes the *leader* if there is no leader yet. The leader takes the open group, seals its batch and
+//! appends the frame. If any member needs durability, the leader also writes and syncs the journal. It then applies the
+//! frame and publishes the outcome to the members.
 //!
-//! One group is led at a time, so frames are staged, appended and applied in one order. At most one staged batch is not
-//! applied, and the open group, if there is one, builds on it.
+//! Meanwhile other threads fill the next group, on top of the staged state. No thread waits for a group to fill, and a
+//! lone thread commits without a context switch.
 //!
-//! # What a caller is told
+//! There is one leader at a time, so frames are staged, appended and applied in the same order. At most one staged
+//! batch is unapplied, and the open group builds on it.
 //!
-//! Nobody is told anything of a group before its outcome is known, not those either whose transaction changed nothing or
-//! failed: what they saw is that of the groups before theirs, and of those before them in it.
+//! # Outcomes
 //!
-//! - *Committed*: the frame was applied, and if durability was asked for, the sync had succeeded before. A power cut at
-//!   any time afterwards finds the frame in the journal.
-//! - *Not committed*: the transaction failed, or the group was refused before the journal had the frame: it was too
-//!   large, could not be sealed, or the journal was stopped or closed. No byte of it was written.
-//! - *Unknown*: the journal had the frame, and its write or sync failed. Whether the next opening finds it depends on
-//!   what reached the disk. Here it is dropped, and so is everything that was staged on it; the open group, which was
-//!   never written, is told *not committed*. The journal is stopped: every later group is told so, too.
+//! Every member waits for the outcome of its group. This includes failed and read-only transactions, because they may
+//! have read uncommitted changes.
 //!
-//! What a transaction reads within its closure may be of a group that is still being written. Its caller is told nothing
-//! before that one's outcome is known, and *not committed* if it was not: only who acts on it inside of the closure acts
-//! too early. A [`WriteTxn`](super::WriteTxn) is in its owner's hands before it has ended, so it waits, when it begins,
-//! until nothing that it may read is still being written.
+//! - *Committed*: the frame is applied. If durability was requested, it was synced first and survives a power cut.
+//! - *Not committed*: no byte was written. The transaction failed, the batch could not be sealed, or the journal was
+//!   stopped or closed.
+//! - *Unknown*: the write or the sync failed, and the next open may or may not find the frame. The staged state is
+//!   dropped. The open group and all later groups fail as *not committed*.
 //!
-//! Of commits that did not ask for durability, a power cut takes those behind the last sync: frames stand in the journal
-//! in the order of their commits, and an opening takes what it finds up to the first that is missing. So what is lost
-//! is a suffix. A checkpoint waits until what it writes is durable in the journal, and asserts it.
+//! Only side effects inside a closure can act on uncommitted data. The owner of a [`WriteTxn`](super::WriteTxn) sees
+//! its reads at once, so a `WriteTxn` first waits for the outcome of the previous group.
+//!
+//! A power cut loses only a suffix of the deferred commits: frames are in commit order, and recovery stops at the first
+//! missing frame. A checkpoint waits until the frames that it covers are durable, and asserts this.
 //!
 //! # Panics
 //!
-//! A closure that panics is undone like one that fails, and its panic continues, on its own thread. So is one that tries to
-//! end its transaction itself: the batch is only lent to it. If undoing it panics, the open group is not what it should be,
-//! and goes with all who wait for it; if committing does, its group's outcome is unknown. Both are bugs of ours: nothing is
-//! committed after them.
+//! A closure that panics is rolled back, and the panic resumes on its thread. If the rollback itself panics, the whole
+//! open group fails. If the commit panics, the outcome is unknown. Both are bugs in the engine, and stop the database.
 //!
 //! # Locks
 //!
-//! `open`, then `state`. The batch lock of the store is held by the open group. Who leads waits for `open` to take its
-//! group, and once more to clean up behind a failure, when the outcome is told already: so whoever holds `open` may wait
-//! for an outcome, but not for the leader to be gone.
-//!
-//! From a batch to the applied state: the frame of a group.
+//! The order is `open`, then `state`. The open group holds the store's batch lock. The leader locks `open` to take its
+//! group, and again to clean up after it has published a failure. A thread that holds `open` may therefore wait for an
+//! outcome, but not for the leader to finish.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -67,64 +59,62 @@ use crate::txn::{Batch, BatchError};
 
 type Outcome = Result<(), WriteError>;
 
-/// Those whose transactions share a batch.
-pub(super) struct Group {
-    /// Behind [`Committer::state`].
+/// The transactions that share a batch wait on this for their outcome.
+pub(super) struct CommitGroup {
+    /// Locked after [`Committer::state`].
     outcome: Mutex<Option<Outcome>>,
     settled: Condvar,
 }
 
 /// The group that transactions run in.
-pub(super) struct OpenGroup {
+pub(super) struct OpenCommitGroup {
     pub(super) batch: Batch,
-    group: Arc<Group>,
+    group: Arc<CommitGroup>,
     durability: Durability,
-    /// Those who wait for the outcome, or will.
+    /// The number of threads that wait, or will wait, for the outcome.
     members: usize,
 }
 
-/// The open group, locked, and a transaction in it. It always is one.
+/// A running transaction. It holds the lock on the open group, which is always `Some`.
 pub(super) struct Entered<'a> {
     committer: &'a Committer,
-    open: MutexGuard<'a, Option<OpenGroup>>,
-    /// The transaction has ended, one way or another.
+    open: MutexGuard<'a, Option<OpenCommitGroup>>,
+    /// The transaction was kept or rolled back.
     ended: bool,
 }
 
 impl Entered<'_> {
-    /// Ends the transaction. Who waits for the outcome is in the group from here on.
-    pub(super) fn keep(mut self, durability: Durability) -> (Option<TxnId>, Arc<Group>) {
-        let open = self.open.as_mut().expect("it was entered");
-        let txn_id = open.batch.commit_txn();
+    /// Keeps the transaction's changes and joins the group.
+    pub(super) fn keep(mut self, durability: Durability) -> (Option<TxnId>, Arc<CommitGroup>) {
+        let txn_id = self.batch.commit_txn();
         if txn_id.is_some() {
-            open.durability = open.durability.max(durability);
+            self.durability = self.durability.max(durability);
         }
         (txn_id, self.join())
     }
 
-    /// Whether the disk takes the transaction, behind what is staged and what ran before it in the group.
+    /// Checks that the disk has space for the staged batches and this group, including this transaction.
     pub(super) fn admit(&self) -> Result<(), BatchError> {
         let engine = &self.committer.engine;
         let bytes = self.batch.record_bytes_bound() + engine.staged().bytes;
         Ok(engine.admit(self.batch.footprint(), bytes as u64)?)
     }
 
-    /// Undoes the transaction, whose outcome is nevertheless that of the group: it saw what others wrote there.
-    fn undo(mut self) -> Arc<Group> {
+    /// Rolls the transaction back, but joins the group, because the transaction may have read its changes.
+    fn undo(mut self) -> Arc<CommitGroup> {
         self.batch.rollback_txn();
         self.join()
     }
 
-    fn join(&mut self) -> Arc<Group> {
+    fn join(&mut self) -> Arc<CommitGroup> {
         self.ended = true;
-        let open = self.open.as_mut().expect("it was entered");
-        open.members += 1;
-        open.group.clone()
+        self.members += 1;
+        self.group.clone()
     }
 
-    /// Undoes the transaction, and nobody waits. A group that so has nobody in it goes.
+    /// Rolls the transaction back without joining the group. A group without members is dropped.
     pub(super) fn abort(mut self) {
-        // Whatever was done with it, it is undone.
+        // Misuse of the batch does not matter, because everything is rolled back.
         let _ = self.batch.take_back();
         self.batch.rollback_txn();
         self.ended = true;
@@ -146,9 +136,9 @@ impl Drop for Entered<'_> {
     }
 }
 
-/// Tells the open group that it was not committed. The caller has `state` locked.
-fn refuse(open: Option<OpenGroup>, error: &StorageError) {
-    if let Some(OpenGroup { batch, group, .. }) = open {
+/// Fails the open group as not committed. The caller holds `state`.
+fn refuse(open: Option<OpenCommitGroup>, error: &StorageError) {
+    if let Some(OpenCommitGroup { batch, group, .. }) = open {
         drop(batch);
         *group.outcome.lock() = Some(Err(WriteError::NotCommitted(error.clone())));
         group.settled.notify_all();
@@ -156,51 +146,53 @@ fn refuse(open: Option<OpenGroup>, error: &StorageError) {
 }
 
 impl Deref for Entered<'_> {
-    type Target = OpenGroup;
+    type Target = OpenCommitGroup;
 
-    fn deref(&self) -> &OpenGroup {
-        self.open.as_ref().expect("it was entered")
+    fn deref(&self) -> &OpenCommitGroup {
+        self.open.as_ref().expect("the group is open")
     }
 }
 
 impl DerefMut for Entered<'_> {
-    fn deref_mut(&mut self) -> &mut OpenGroup {
-        self.open.as_mut().expect("it was entered")
+    fn deref_mut(&mut self) -> &mut OpenCommitGroup {
+        self.open.as_mut().expect("the group is open")
     }
 }
 
-/// What threads wait for.
 #[derive(Default)]
-struct State {
+struct LeaderState {
     /// The group that is being committed.
-    led: Option<Arc<Group>>,
+    led: Option<Arc<CommitGroup>>,
     leading: bool,
-    /// One behind it, of which somebody waits.
-    next: Option<Arc<Group>>,
-    /// Why nothing is committed any more.
+    /// The following group, if one of its members waits to lead.
+    next: Option<Arc<CommitGroup>>,
+    /// The failure that stopped the database.
     stopped: Option<StorageError>,
 }
 
-/// What all handles of a database share. `open` is locked before `state`.
+/// The state that all handles of a database share. `open` is locked before `state`.
 pub(super) struct Committer {
     engine: Engine,
-    pub(super) open: Mutex<Option<OpenGroup>>,
-    /// [`this_thread`] of who has an [`Entered`]; 0 for nobody.
+    pub(super) open: Mutex<Option<OpenCommitGroup>>,
+    /// [`this_thread`] of the thread that runs a transaction, or 0.
     entered_by: AtomicUsize,
-    state: Mutex<State>,
+    state: Mutex<LeaderState>,
 }
 
-/// A number that no other living thread has, and not 0.
+/// A non-zero number that is unique among running threads.
 fn this_thread() -> usize {
     thread_local!(static PLACE: u8 = const { 0 });
     PLACE.with(|place| std::ptr::from_ref(place).addr())
 }
 
-/// How a transaction ended that ran in a group.
-enum Ran<T> {
-    Ended(Result<T, BatchError>, Option<TxnId>, Arc<Group>),
-    /// It ran out of room, which others had taken. Nothing of it is left.
-    NoRoom,
+/// The result of a closure. The outer error is the engine's, and the inner error is the application's.
+type WorkResult<T, E> = Result<Result<T, E>, BatchError>;
+
+/// A transaction that has run and joined a group.
+struct Joined<T, E> {
+    result: WorkResult<T, E>,
+    txn_id: Option<TxnId>,
+    group: Arc<CommitGroup>,
 }
 
 impl Committer {
@@ -209,25 +201,24 @@ impl Committer {
     }
 
     /// Runs `work` as a transaction in a group, and waits for its outcome.
-    pub(super) fn write<T>(
+    pub(super) fn write<T, E>(
         &self,
         durability: Durability,
-        mut work: impl FnMut(&mut Batch) -> Result<T, BatchError>,
-    ) -> Result<(Option<TxnId>, T), WriteError> {
+        mut work: impl FnMut(&mut Batch) -> WorkResult<T, E>,
+    ) -> Result<(Option<TxnId>, Result<T, E>), WriteError> {
         let entered = self.enter(|open| open.batch.record_bytes_bound() <= open.batch.record_limit() / 2)?;
-        let (result, txn_id, group) = match run(entered, durability, &mut work) {
-            Ran::Ended(result, txn_id, group) => (result, txn_id, group),
-            Ran::NoRoom => match run(self.enter(|open| open.batch.is_empty())?, durability, &mut work) {
-                Ran::Ended(result, txn_id, group) => (result, txn_id, group),
-                Ran::NoRoom => unreachable!("nobody else has taken room"),
-            },
+        let joined = match run(entered, durability, &mut work) {
+            Some(joined) => joined,
+            None => {
+                run(self.enter(|open| open.batch.is_empty())?, durability, &mut work).expect("the batch is not shared")
+            }
         };
-        self.settle(&group)?;
-        result.map(|value| (txn_id, value)).map_err(WriteError::Batch)
+        self.settle(&joined.group)?;
+        Ok((joined.txn_id, joined.result?))
     }
 
-    /// Waits until `fits` says that a transaction may run in the open group, or begins one. The transaction is begun.
-    pub(super) fn enter(&self, fits: impl Fn(&OpenGroup) -> bool) -> Result<Entered<'_>, WriteError> {
+    /// Begins a transaction in the open group if `fits` accepts that group. Otherwise waits for a new group.
+    pub(super) fn enter(&self, fits: impl Fn(&OpenCommitGroup) -> bool) -> Result<Entered<'_>, WriteError> {
         if self.entered_by.load(Ordering::Relaxed) == this_thread() {
             return Err(WriteError::Nested);
         }
@@ -238,16 +229,16 @@ impl Committer {
                 Some(full) => {
                     let group = full.group.clone();
                     drop(open);
-                    // Its outcome is told to those whose it is.
+                    // The members of that group handle its outcome.
                     let _ = self.settle(&group);
                     continue;
                 }
                 none => {
                     self.check()?;
-                    let group = Arc::new(Group { outcome: Mutex::default(), settled: Condvar::new() });
+                    let group = Arc::new(CommitGroup { outcome: Mutex::default(), settled: Condvar::new() });
                     let mut batch = self.engine.begin_batch()?;
                     let txn_id = batch.begin_txn();
-                    *none = Some(OpenGroup { batch, group, durability: Durability::Deferred, members: 0 });
+                    *none = Some(OpenCommitGroup { batch, group, durability: Durability::Deferred, members: 0 });
                     txn_id
                 }
             };
@@ -256,8 +247,8 @@ impl Committer {
         }
     }
 
-    /// Waits until nothing is being written that the open group builds on. The caller has `open` locked, so that its group
-    /// is not led meanwhile.
+    /// Waits for the outcome of the group that the open group builds on. The caller holds `open`, so no leader can take
+    /// the open group meanwhile.
     pub(super) fn wait_for_led(&self) -> Result<(), WriteError> {
         let mut state = self.state.lock();
         while let Some(led) = state.led.clone().filter(|led| led.outcome.lock().is_none()) {
@@ -266,8 +257,8 @@ impl Committer {
         refusal(&state)
     }
 
-    /// Waits for a group's outcome, and commits it if nobody else does.
-    pub(super) fn settle(&self, group: &Arc<Group>) -> Outcome {
+    /// Waits for the outcome of a group, and leads its commit if there is no leader.
+    pub(super) fn settle(&self, group: &Arc<CommitGroup>) -> Outcome {
         let mut state = self.state.lock();
         loop {
             if let Some(outcome) = &*group.outcome.lock() {
@@ -284,27 +275,28 @@ impl Committer {
         state.leading = true;
         state.led = Some(group.clone());
         drop(state);
-        let mut lead = Lead { committer: self, group, outcome: Err(WriteError::Unknown(panicked())) };
+        let mut lead = LeaderGuard { committer: self, group, outcome: Err(WriteError::Unknown(panicked())) };
         lead.outcome = self.lead(group);
         lead.outcome.clone()
     }
 
-    /// Commits the open group, which is `group`: only who leads takes it, and tells it before another one leads.
-    fn lead(&self, group: &Arc<Group>) -> Outcome {
+    /// Commits `group`. It is still the open group, because only a leader takes a group, and each leader publishes its
+    /// outcome before the next one starts.
+    fn lead(&self, group: &Arc<CommitGroup>) -> Outcome {
         let taken = self.open.lock().take();
         self.check()?;
-        let OpenGroup { batch, group: taken, durability, .. } = taken.expect("it is open until it is led");
-        assert!(Arc::ptr_eq(&taken, group), "a group was left behind");
+        let OpenCommitGroup { batch, group: taken, durability, .. } = taken.expect("only the leader takes the group");
+        assert!(Arc::ptr_eq(&taken, group), "a group was skipped");
         commit(&self.engine, batch, durability)
     }
 
-    /// Makes everything that was committed so far durable, and says up to where that is.
+    /// Makes all commits so far durable, and returns the id of the last one.
     pub(super) fn sync(&self) -> Result<TxnId, WriteError> {
         self.check()?;
         // A frame is appended before it is applied.
         let txn_id = self.engine.applied().txn_id;
         if let Err(error) = self.engine.sync_journal() {
-            // Whoever leads next finds it, and tells the open group.
+            // The next leader sees this and fails the open group.
             self.state.lock().stopped.get_or_insert_with(|| error.clone());
             return Err(WriteError::Unknown(error));
         }
@@ -316,22 +308,22 @@ impl Committer {
     }
 }
 
-fn refusal(state: &State) -> Result<(), WriteError> {
+fn refusal(state: &LeaderState) -> Result<(), WriteError> {
     match &state.stopped {
         Some(error) => Err(WriteError::NotCommitted(StorageError::Poisoned(error.to_string()))),
         None => Ok(()),
     }
 }
 
-/// Tells a group how it ended, and lets the next one be led: also when committing it panics.
-struct Lead<'a> {
+/// Publishes the outcome of a group and wakes the next leader, even if the commit panics.
+struct LeaderGuard<'a> {
     committer: &'a Committer,
-    group: &'a Arc<Group>,
+    group: &'a Arc<CommitGroup>,
     outcome: Outcome,
 }
 
-impl Lead<'_> {
-    /// Why nothing is committed behind this outcome.
+impl LeaderGuard<'_> {
+    /// The error, if this outcome stops the database.
     fn stops(&self) -> Option<StorageError> {
         match &self.outcome {
             Ok(()) | Err(WriteError::Batch(_) | WriteError::Nested) => None,
@@ -341,7 +333,7 @@ impl Lead<'_> {
     }
 }
 
-impl Drop for Lead<'_> {
+impl Drop for LeaderGuard<'_> {
     fn drop(&mut self) {
         let committer = self.committer;
         let stops = self.stops();
@@ -353,7 +345,7 @@ impl Drop for Lead<'_> {
         self.group.settled.notify_all();
         if let Some(error) = &stops {
             drop(state);
-            // What is open builds on what goes here; with `open` locked nobody begins another such.
+            // The open group builds on the failed batch. Holding `open` prevents a new group from doing the same.
             let mut open = committer.open.lock();
             state = committer.state.lock();
             refuse(open.take(), error);
@@ -374,16 +366,17 @@ fn panicked() -> StorageError {
     StorageError::Poisoned("a thread panicked while it committed".into())
 }
 
-/// Runs a transaction that was begun. One that fails or panics is undone, and nothing else of the group.
-fn run<T>(
+/// Runs a transaction. If it fails or panics, only this transaction is rolled back. Returns `None` if it did not fit
+/// into a shared batch and must run again.
+fn run<T, E>(
     mut open: Entered<'_>,
     durability: Durability,
-    work: &mut impl FnMut(&mut Batch) -> Result<T, BatchError>,
-) -> Ran<T> {
+    work: &mut impl FnMut(&mut Batch) -> WorkResult<T, E>,
+) -> Option<Joined<T, E>> {
     let (shared, limit) = (!open.batch.is_empty(), open.batch.record_limit());
     open.batch.lend();
     let result = match catch_unwind(AssertUnwindSafe(|| work(&mut open.batch))) {
-        // That it tried to end the transaction says more than what it made of that.
+        // Report misuse of the batch first, because it may have caused the closure's error.
         Ok(result) => open.batch.take_back().and(result),
         Err(panic) => {
             open.abort();
@@ -391,30 +384,27 @@ fn run<T>(
         }
     };
     let is_of_size = result.as_ref().is_err_and(BatchError::is_of_size);
-    let has_room = !is_of_size && open.batch.check_record_bound().is_ok();
-    // A limit that it has set is not that of the others.
+    let fits = !is_of_size && open.batch.check_record_bound().is_ok();
+    // A limit that the closure has set must not apply to other transactions.
     open.batch.limit_record(limit);
-    if shared && !has_room {
+    if shared && !fits {
         open.abort();
-        return Ran::NoRoom;
+        return None;
     }
-    let result = result.and_then(|value| open.admit().map(|()| value));
-    if result.is_err() {
-        return Ran::Ended(result, None, open.undo());
-    }
-    let (txn_id, group) = open.keep(durability);
-    Ran::Ended(result, txn_id, group)
+    let result = if matches!(result, Ok(Ok(_))) { open.admit().and(result) } else { result };
+    let (txn_id, group) = if matches!(result, Ok(Ok(_))) { open.keep(durability) } else { (None, open.undo()) };
+    Some(Joined { result, txn_id, group })
 }
 
-/// Alone, there is one term: this one, or that of the cluster whose backup the database was restored from.
+/// The term of a standalone database. A database restored from a cluster's backup keeps that cluster's term.
 const TERM: u64 = 1;
 
-/// Where deferred commits wait for the disk after all, in bytes of frames that are not durable: the journal's thread
-/// does not keep up, and they take memory.
+/// A deferred commit waits for the disk if more than this many bytes are queued. This bounds memory when the journal
+/// thread lags.
 const DEFERRED_BYTES: usize = 32 << 20;
 
-/// Commits what ran in `batch`. One call at a time, so that frames are applied in the order in which they were staged.
-pub(super) fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), WriteError> {
+/// Seals, appends and applies a batch. Calls must not overlap, so that frames are applied in staging order.
+fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), WriteError> {
     let Some(staged) = batch.seal(now_micros())? else { return Ok(()) };
     let applied = engine.applied();
     let last = engine.log_state().last;
@@ -431,7 +421,7 @@ pub(super) fn commit(engine: &Engine, batch: Batch, durability: Durability) -> R
         let closed = || Err(StorageError::Poisoned("the journal was closed".into()));
         synced.recv().unwrap_or_else(|_| closed()).map_err(WriteError::Unknown)?;
     } else {
-        // A failure of the write is found by the next commit or sync: the journal is stopped then.
+        // A failed write stops the journal, and the next commit or sync reports it.
         engine.append(vec![frame.clone()], Box::new(drop)).map_err(WriteError::NotCommitted)?;
     }
     engine.apply(&frame)?;

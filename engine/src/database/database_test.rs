@@ -37,7 +37,7 @@ fn keys(database: &Database) -> Vec<u64> {
 }
 
 #[test]
-fn a_deferred_commit_waits_for_no_disk_and_sync_makes_it_durable() {
+fn a_deferred_commit_returns_at_once_and_sync_makes_it_durable() {
     let disk = SimDisk::new(1);
     let database = open(&disk);
     database.write(|txn| txn.create_tree("t")).expect("committed");
@@ -50,7 +50,7 @@ fn a_deferred_commit_waits_for_no_disk_and_sync_makes_it_durable() {
     for key in 0..10 {
         put(&deferred, key);
     }
-    assert_eq!(keys(&database), (0..10).collect::<Vec<_>>(), "read while the journal is held up");
+    assert_eq!(keys(&database), (0..10).collect::<Vec<_>>(), "read while the journal is stalled");
     assert_eq!(database.engine().log_state().durable, durable, "nothing has become durable");
     let lost = open(&disk.crash(CrashChoice::LoseAll));
     assert_eq!(keys(&lost), [] as [u64; 0]);
@@ -64,7 +64,7 @@ fn a_deferred_commit_waits_for_no_disk_and_sync_makes_it_durable() {
 }
 
 #[test]
-fn a_power_cut_takes_a_suffix_of_deferred_commits_and_nothing_before_a_sync_or_a_durable_one() {
+fn a_power_cut_loses_only_a_suffix_of_unsynced_commits() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
         let journal = JournalOptions { segment_bytes: 128 << 10, ..JournalOptions::default() };
@@ -119,7 +119,7 @@ fn a_transaction_that_is_held_open_commits_or_leaves_nothing() {
     assert_eq!(keys(&open(&disk.crash(CrashChoice::LoseAll))), [1, 3]);
 }
 
-/// What a closure can do wrong: its caller hears of it, and the next transaction is committed.
+/// Each misuse by a closure is reported to its caller, and the next transaction commits.
 #[test]
 fn no_closure_stops_the_database() {
     type Work = fn(&mut Batch) -> Result<(), BatchError>;
@@ -157,13 +157,13 @@ fn no_closure_stops_the_database() {
         assert_eq!(keys(database), (0..key).collect::<Vec<_>>());
     };
     for (method, misuse) in misuses {
-        let error = database.write(|txn| put_lost(txn).and_then(|()| misuse(txn))).expect_err("told");
+        let error = database.write(|txn| put_lost(txn).and_then(|()| misuse(txn))).expect_err("the misuse is reported");
         assert!(matches!(error, WriteError::Batch(BatchError::EndedWithin(found)) if found == method), "{error}");
         works_on(&database);
         let mut txn = database.begin_write().expect("begins");
         put_lost(&mut txn).expect("works");
         let _ = misuse(&mut txn);
-        let error = txn.commit().expect_err("told");
+        let error = txn.commit().expect_err("the misuse is reported");
         assert!(error.to_string().contains(method), "{error}");
         works_on(&database);
         let mut txn = database.begin_write().expect("begins");
@@ -177,7 +177,7 @@ fn no_closure_stops_the_database() {
             panic!("a closure of a test panics")
         })
     });
-    let panic = catch_unwind(panics).expect_err("it goes on");
+    let panic = catch_unwind(panics).expect_err("the panic propagates");
     assert_eq!(panic.downcast_ref::<&str>(), Some(&"a closure of a test panics"));
     works_on(&database);
 
@@ -187,7 +187,7 @@ fn no_closure_stops_the_database() {
         assert!(inner.iter().all(|error| matches!(error, Some(WriteError::Nested))), "{inner:?}");
         txn.delete("t", &99_u64.to_be_bytes()).map(drop)
     });
-    nested.expect("the outer one is as it was");
+    nested.expect("the outer transaction is unaffected");
     works_on(&database);
     let txn = database.begin_write().expect("begins");
     assert!(matches!(database.write(put_lost), Err(WriteError::Nested)));
@@ -196,7 +196,7 @@ fn no_closure_stops_the_database() {
 }
 
 #[test]
-fn alone_the_journal_is_purged_behind_the_checkpoint() {
+fn a_standalone_database_purges_its_journal_after_a_checkpoint() {
     let disk = SimDisk::new(1);
     let journal = JournalOptions { segment_bytes: 64 << 10, mode: JournalMode::Inline, ..JournalOptions::default() };
     let options = EngineOptions { journal, background: false, retention_bytes: 100_000, ..EngineOptions::default() };

@@ -1,4 +1,4 @@
-//! What threads that commit at the same time are told, with the journal held up where it matters.
+//! The outcomes of concurrent commits. The tests stall the journal to control the grouping.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -51,10 +51,10 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Holds the journal up until it is dropped.
-struct HeldUp(Option<mpsc::Sender<Result<(), StorageError>>>);
+/// Stalls the journal until it is dropped.
+struct StalledJournal(Option<mpsc::Sender<Result<(), StorageError>>>);
 
-impl HeldUp {
+impl StalledJournal {
     fn new(database: &Database) -> Self {
         let (release, released) = mpsc::channel();
         let (begun, begins) = mpsc::channel();
@@ -63,11 +63,11 @@ impl HeldUp {
             released.recv().unwrap_or(Ok(()))
         };
         database.engine().core.store().journal.run_in_order(Box::new(job), Box::new(drop)).expect("open");
-        begins.recv().expect("the journal's thread is at it");
+        begins.recv().expect("the journal thread is stalled");
         Self(Some(release))
     }
 
-    /// Lets it go on, by failing.
+    /// Ends the stall with an I/O error.
     fn fail(mut self) {
         let error = StorageError::Poisoned("planted".into());
         self.0.take().expect("it ends once").send(Err(error)).expect("it waits");
@@ -91,13 +91,13 @@ fn lead<'scope>(
 }
 
 #[test]
-fn threads_share_a_frame_and_a_failing_or_panicking_one_undoes_only_its_own() {
+fn threads_share_a_frame_and_a_failure_undoes_only_one_transaction() {
     let disk = SimDisk::new(1);
     let database = new(&disk);
     let ran = AtomicUsize::new(0);
     let before = last_index(&database);
     std::thread::scope(|scope| {
-        let held = HeldUp::new(&database);
+        let held = StalledJournal::new(&database);
         let leader = lead(scope, &database, b"leader");
         let commits: Vec<_> = (0..8_u8)
             .map(|n| {
@@ -116,7 +116,7 @@ fn threads_share_a_frame_and_a_failing_or_panicking_one_undoes_only_its_own() {
             })
             .collect();
         until("all have run", || ran.load(Ordering::SeqCst) == 8);
-        assert!(!commits[0].is_finished() && !has(&database, b"leader"), "nobody is told before the sync");
+        assert!(!commits[0].is_finished() && !has(&database, b"leader"), "no commit returns before the sync");
         drop(held);
         let first = leader.join().expect("no panic").expect("committed").expect("changed");
         let mut txn_ids = Vec::new();
@@ -143,13 +143,13 @@ fn threads_share_a_frame_and_a_failing_or_panicking_one_undoes_only_its_own() {
 }
 
 #[test]
-fn what_was_being_written_when_the_journal_failed_is_unknown_and_what_waited_is_not_committed() {
+fn a_failed_write_is_unknown_and_the_next_group_is_not_committed() {
     let disk = SimDisk::new(1);
     let database = new(&disk);
     put(&database, b"before").expect("committed");
     let ran = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        let held = HeldUp::new(&database);
+        let held = StalledJournal::new(&database);
         let leader = lead(scope, &database, b"leader");
         let (shared, counted) = (&database, &ran);
         let waiting = scope.spawn(move || {
@@ -174,18 +174,18 @@ fn what_was_being_written_when_the_journal_failed_is_unknown_and_what_waited_is_
 }
 
 #[test]
-fn one_held_open_begins_when_what_it_may_read_is_committed() {
+fn begin_write_waits_for_earlier_commits() {
     for fails in [false, true] {
         let disk = SimDisk::new(1);
         let database = new(&disk);
         std::thread::scope(|scope| {
-            let held = HeldUp::new(&database);
+            let held = StalledJournal::new(&database);
             let leader = lead(scope, &database, b"leader");
             let shared = &database;
             let other = scope.spawn(move || {
                 let txn = shared.begin_write()?;
                 assert_eq!(shared.engine().log_state().durable, shared.engine().log_state().last);
-                assert!(has(shared, b"leader"), "what it sees is committed");
+                assert!(has(shared, b"leader"), "visible data is committed");
                 assert!(txn.get("t", b"leader").expect("readable").is_some());
                 Ok::<_, WriteError>(())
             });
@@ -198,7 +198,7 @@ fn one_held_open_begins_when_what_it_may_read_is_committed() {
                 drop(held);
                 leader.join().expect("no panic").expect("committed");
                 other.join().expect("no panic").expect("begun");
-                put(&database, b"later").expect("it goes on");
+                put(&database, b"later").expect("the database still works");
             }
         });
         assert_eq!(database.engine().staged().batches, 0);
@@ -206,18 +206,18 @@ fn one_held_open_begins_when_what_it_may_read_is_committed() {
 }
 
 #[test]
-fn a_sync_that_fails_ends_nobodys_wait_and_stops_what_is_open() {
+fn a_failed_sync_does_not_deadlock_and_fails_the_open_group() {
     let disk = SimDisk::new(1);
     let database = new(&disk);
     let deferred = database.with_durability(Durability::Deferred);
-    let held = HeldUp::new(&database);
+    let held = StalledJournal::new(&database);
     put(&deferred, b"deferred").expect("committed, not durable");
     let mut txn = database.begin_write().expect("begins");
     txn.put("t", b"open", b"").expect("works");
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| put(&database, b"waiting"));
         held.fail();
-        // On the thread that has a transaction open: it must wait for nobody who waits for that one.
+        // This thread has an open transaction, so `sync` must not wait for a thread that waits for it.
         assert!(matches!(database.sync(), Err(WriteError::Unknown(_) | WriteError::NotCommitted(_))));
         assert!(matches!(txn.commit(), Err(WriteError::NotCommitted(_))));
         assert!(matches!(waiting.join().expect("no panic"), Err(WriteError::NotCommitted(_))));
@@ -229,12 +229,12 @@ fn a_sync_that_fails_ends_nobodys_wait_and_stops_what_is_open() {
 }
 
 #[test]
-fn a_closure_that_ends_the_transaction_itself_leaves_the_others_of_its_group_whole() {
+fn ending_a_transaction_in_its_closure_does_not_affect_the_group() {
     let disk = SimDisk::new(1);
     let database = new(&disk);
     let ran = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        let held = HeldUp::new(&database);
+        let held = StalledJournal::new(&database);
         let leader = lead(scope, &database, b"leader");
         let waiting = scope.spawn(|| {
             database.write(|txn| {
@@ -255,8 +255,8 @@ fn a_closure_that_ends_the_transaction_itself_leaves_the_others_of_its_group_who
         drop(held);
         leader.join().expect("no panic").expect("committed");
         waiting.join().expect("no panic").expect("committed");
-        let told = misuse.join().expect("no panic");
-        assert!(matches!(told, Err(WriteError::Batch(BatchError::EndedWithin("commit_txn")))));
+        let result = misuse.join().expect("no panic");
+        assert!(matches!(result, Err(WriteError::Batch(BatchError::EndedWithin("commit_txn")))));
     });
     put(&database, b"later").expect("nothing has stopped");
     let after = open(&disk.crash(CrashChoice::LoseAll));
@@ -278,18 +278,18 @@ fn a_thread_that_unwinds_may_commit_and_nothing_stops() {
         panic!("planted");
     }));
     assert!(panicked.is_err() && has(&database, b"unwinding"));
-    put(&database, b"later").expect("it goes on");
+    put(&database, b"later").expect("the database still works");
 }
 
 #[test]
-fn one_that_finds_too_little_room_beside_others_runs_again_alone() {
+fn a_transaction_that_does_not_fit_a_shared_frame_runs_again_alone() {
     let disk = SimDisk::new(1);
     let database = new(&disk);
     let (small, large) = (vec![1; 6 << 20], vec![2; MAX_VALUE_BYTES - (1 << 20)]);
     let (ran_small, ran_large) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let before = last_index(&database);
     std::thread::scope(|scope| {
-        let held = HeldUp::new(&database);
+        let held = StalledJournal::new(&database);
         let leader = lead(scope, &database, b"leader");
         let first = scope.spawn(|| {
             database.write(|txn| {
@@ -316,6 +316,36 @@ fn one_that_finds_too_little_room_beside_others_runs_again_alone() {
     assert!(has(&database, b"small") && has(&database, b"large 1") && has(&database, b"large 2"));
 }
 
+/// The retry does not depend on the closure's error, which the engine cannot inspect.
+#[test]
+fn a_size_error_is_retried_even_if_the_closure_replaces_it() {
+    let database = new(&SimDisk::new(1));
+    let runs = AtomicUsize::new(0);
+    let value = vec![1; MAX_VALUE_BYTES];
+    std::thread::scope(|scope| {
+        let stalled = StalledJournal::new(&database);
+        lead(scope, &database, b"leader");
+        scope.spawn(|| {
+            database.transact(|txn| {
+                runs.fetch_add(1, Ordering::SeqCst);
+                txn.put("t", "small", "")
+            })
+        });
+        until("the small transaction has run", || runs.load(Ordering::SeqCst) == 1);
+        scope.spawn(|| {
+            database.transact(|txn| -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
+                if runs.fetch_add(1, Ordering::SeqCst) == 1 {
+                    (0..20).try_for_each(|key| txn.put("t", [key], &value).map(drop)).map_err(|_| "an opaque error")?;
+                }
+                Ok(txn.put("t", "retried", "")?)
+            })
+        });
+        until("the large transaction has started", || runs.load(Ordering::SeqCst) == 2);
+        drop(stalled);
+    });
+    assert!(has(&database, b"small") && has(&database, b"retried") && !has(&database, &[0]));
+}
+
 #[test]
 fn many_threads_count_together() {
     const THREADS: u64 = 8;
@@ -337,15 +367,15 @@ fn many_threads_count_together() {
                     };
                     let committed = database.write(work).expect("committed");
                     let snapshot = database.read();
-                    let read = snapshot.get("t", b"count").expect("readable").expect("there");
+                    let read = snapshot.get("t", b"count").expect("readable").expect("exists");
                     let read = u64::from_le_bytes(read.value.to_vec().expect("readable").try_into().expect("8 bytes"));
-                    assert!(read > committed.value, "what is committed can be read");
+                    assert!(read > committed.value, "a commit is visible");
                 }
             });
         }
     });
     let snapshot = database.read();
-    let count = snapshot.get("t", b"count").expect("readable").expect("there").value.to_vec().expect("readable");
+    let count = snapshot.get("t", b"count").expect("readable").expect("exists").value.to_vec().expect("readable");
     assert_eq!(count, (THREADS * EACH).to_le_bytes());
     check(database.engine());
 }

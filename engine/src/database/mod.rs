@@ -1,4 +1,6 @@
-//! The engine as an embedded database, with no consensus: a transaction is committed when it is durable here.
+//! The engine as an embedded database. Without consensus, a transaction is committed once it is durable locally.
+//!
+//! The [crate documentation](crate) shows transactions as closures. A transaction can also be held open:
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -7,44 +9,16 @@
 //! let directory = tempfile::tempdir()?;
 //! let database = Database::open(directory.path())?;
 //!
-//! // Write: all of it or nothing.
-//! database.write(|txn| {
-//!     txn.create_tree("birds")?;
-//!     txn.put("birds", b"heron", b"grey")?;
-//!     txn.put("birds", b"swift", b"black")?;
-//!     Ok(())
-//! })?;
-//!
-//! // Or hold it open. Dropped, it leaves nothing.
 //! let mut txn = database.begin_write()?;
-//! txn.put("birds", b"robin", b"red")?;
+//! txn.create_tree("birds")?;
+//! txn.put("birds", b"heron", b"grey")?;
+//! txn.commit()?;
+//!
+//! // Dropping a transaction rolls it back.
+//! let mut txn = database.begin_write()?;
+//! txn.delete("birds", b"heron")?;
 //! drop(txn);
-//! assert!(database.read().get("birds", b"robin")?.is_none());
-//!
-//! // Back out: an error undoes the transaction.
-//! let refused = database.write(|txn| {
-//!     txn.delete("birds", b"heron")?;
-//!     txn.put("fish", b"perch", b"green") // there is no such tree
-//! });
-//! assert!(refused.is_err());
-//!
-//! // Read a snapshot, and iterate.
-//! let snapshot = database.read();
-//! assert_eq!(snapshot.get("birds", b"heron")?.expect("still there").value.to_vec()?, b"grey");
-//! let mut cursor = snapshot.cursor("birds")?.expect("the tree is there");
-//! let mut there = cursor.first()?;
-//! let mut names = Vec::new();
-//! while there {
-//!     names.push(cursor.key().to_vec());
-//!     there = cursor.next()?;
-//! }
-//! assert_eq!(names, [b"heron", b"swift"]);
-//!
-//! // Close, and open again: everything committed is there.
-//! drop(cursor);
-//! drop(snapshot);
-//! drop(database);
-//! assert!(Database::open(directory.path())?.read().get("birds", b"swift")?.is_some());
+//! assert!(database.snapshot().tree("birds")?.get("heron")?.is_some());
 //! # Ok(())
 //! # }
 //! ```
@@ -54,12 +28,15 @@ mod committer;
 mod database_test;
 #[cfg(test)]
 mod merge_test;
-mod write_txn;
+mod txn;
+#[cfg(test)]
+mod txn_test;
 
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use write_txn::WriteTxn;
+pub use txn::{Txn, WriteTxn};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{ClusterId, DatabaseId, LogIndex, RaftId, TxnId};
@@ -68,7 +45,8 @@ use calamus_disk::{Disk, RealDisk};
 use crate::engine::{Engine, EngineOptions, OpenError};
 use crate::store::ApplyError;
 use crate::store::meta::NodeIdentity;
-use crate::txn::{Batch, BatchError, ReadTxn};
+use crate::tree::btree::ReadError;
+use crate::txn::{Batch, BatchError, ReadTxn, Snapshot};
 use committer::Committer;
 
 /// An embedded database. Handles are cheap to clone, and may be used by many threads.
@@ -83,11 +61,10 @@ pub struct Database {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[non_exhaustive]
 pub enum Durability {
-    /// When others can read it. It reaches the disk soon, in the background. A power cut, or the end of the process,
-    /// takes the last commits before it, as many as had not reached the disk, and never one without all after it.
-    /// [`Database::sync`] says up to where nothing can be lost.
+    /// A commit returns when it is visible, and reaches the disk in the background. A crash or a power cut may lose a
+    /// suffix of the commits. [`Database::sync`] makes them durable.
     Deferred,
-    /// When it is durable.
+    /// A commit returns when it is durable.
     #[default]
     EachCommit,
 }
@@ -96,9 +73,9 @@ pub enum Durability {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Committed<T> {
-    /// Its number; `None` if it changed nothing.
+    /// The id of the transaction; `None` if it changed nothing.
     pub txn_id: Option<TxnId>,
-    /// What its closure returned.
+    /// The value that the closure returned.
     pub value: T,
 }
 
@@ -106,34 +83,38 @@ pub struct Committed<T> {
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// An operation failed; nothing of the transaction is left.
+    /// An operation failed. The failed transaction is rolled back.
     #[error(transparent)]
     Batch(#[from] BatchError),
-    /// The journal has stopped after a failure, or is closed. Nothing of the transaction is left.
+    /// The journal is closed, or stopped after a failure. The transaction was rolled back.
     #[error("the transaction was not committed, and none will be until the database is opened again: {0}")]
     NotCommitted(StorageError),
-    /// The journal could not be written. Whether the transaction survives is known when the database is opened again.
+    /// A write or sync of the journal failed. Reopen the database to learn whether the transaction survived.
     #[error("the transaction's outcome is unknown until the database is opened again: {0}")]
     Unknown(StorageError),
-    /// The calling thread has a transaction of this database open, in the closure of [`Database::write`] or by
-    /// [`Database::begin_write`].
+    /// The calling thread already has an open transaction on this database.
     #[error(
-        "this thread has a transaction of this database open, and another one would wait for it for ever. Nothing was \
-         changed. Write by the closure's argument, or end the open transaction first"
+        "this thread has a transaction of this database open, and a second one would deadlock. Nothing was changed. \
+         Write through the closure's argument, or end the open transaction first"
     )]
     Nested,
     /// The database is damaged.
     #[error(transparent)]
     Apply(#[from] ApplyError),
 }
+impl From<ReadError> for WriteError {
+    fn from(error: ReadError) -> Self {
+        Self::Batch(error.into())
+    }
+}
 
 impl Database {
-    /// Opens the database in `directory`, or makes one, with default options on the real disk.
+    /// Opens or creates the database in `directory`, with default options.
     pub fn open(directory: &Path) -> Result<Self, OpenError> {
         Self::open_with(Arc::new(RealDisk::new()), directory, EngineOptions::default())
     }
 
-    /// As [`Self::open`], on any disk and with any options.
+    /// Like [`Self::open`], with a custom disk and options.
     pub fn open_with(disk: Arc<dyn Disk>, directory: &Path, options: EngineOptions) -> Result<Self, OpenError> {
         let engine = if Engine::exists(&*disk, directory)? {
             Engine::open(disk, directory, options)?.0
@@ -150,15 +131,15 @@ impl Database {
         engine.purge_unasked();
         let committer = Arc::new(Committer::new(engine.clone()));
         let database = Self { engine, committer, durability: Durability::EachCommit };
-        database.apply_the_rest()?;
+        database.apply_journal_tail()?;
         Ok(database)
     }
 
-    /// Alone, what is durable is committed: applies what the journal holds behind the last frame known committed.
-    fn apply_the_rest(&self) -> Result<(), OpenError> {
+    /// Applies the frames after the last known commit index. Without consensus, every durable frame is committed.
+    fn apply_journal_tail(&self) -> Result<(), OpenError> {
         let end = self.engine.log_state().last.map_or(0, |last| last.index.0 + 1);
         loop {
-            let next = self.engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
+            let next = self.engine.applied().log_end().next_index().0;
             if next >= end {
                 return Ok(());
             }
@@ -168,54 +149,78 @@ impl Database {
         }
     }
 
-    /// A handle of the same database whose commits return as `durability` says. Both kinds may be used side by side:
-    /// commits are in one order, so one that is durable makes all before it durable.
+    /// Returns a handle to the same database with another durability. Handles of both kinds share one commit order, so
+    /// a durable commit also makes all earlier commits durable.
     #[must_use]
     pub fn with_durability(&self, durability: Durability) -> Self {
         Self { durability, ..self.clone() }
     }
 
-    /// Runs `work` as a transaction, and returns when it is committed. An error from `work`, or a panic in it, undoes it.
+    /// Runs `work` as a transaction; the closure may run twice, so it should have no other side effects.
     ///
-    /// Transactions of several threads that wait for the disk at the same time share one write and one sync. They run one
-    /// after the other, and each sees those before it. Should one be so large that what is left of the journal's frame
-    /// is too small for it, it is undone and `work` is called once more, with a frame of its own.
+    /// Returns when the transaction is committed. If `work` returns an error or panics, the transaction is rolled
+    /// back and the caller gets the error or the panic. `E` is [`WriteError`], or any type that converts from it.
     ///
-    /// `work` writes by its argument only: another transaction of the same thread fails with [`WriteError::Nested`], and one
-    /// of another thread that `work` waits for never begins. The transaction ends by itself: where `work` calls
-    /// [`Batch::commit_txn`], [`Batch::rollback_txn`] or [`Batch::begin_txn`], all of it is undone, and this returns
-    /// [`BatchError::EndedWithin`]. What `work` reads may still be on its way to the disk; when this returns, it is there.
-    pub fn write<T>(&self, work: impl FnMut(&mut Batch) -> Result<T, BatchError>) -> Result<Committed<T>, WriteError> {
-        let (txn_id, value) = self.committer.write(self.durability, work)?;
+    /// Concurrent transactions run one after the other, and share one frame of the journal and one sync. If a
+    /// transaction does not fit into the rest of its frame, it is rolled back and runs again in a new frame.
+    ///
+    /// `work` may read changes that are still being committed; they are committed when this method returns. It must
+    /// write only through its argument. A second transaction on the same thread fails with [`WriteError::Nested`], and
+    /// waiting for a transaction on another thread deadlocks.
+    pub fn transact<T, E: From<WriteError>>(
+        &self,
+        mut work: impl FnMut(&mut Txn<'_>) -> Result<T, E>,
+    ) -> Result<Committed<T>, E> {
+        let (txn_id, result) = self.committer.write(self.durability, |batch| Txn::run(batch, &mut work))?;
+        Ok(Committed { txn_id, value: result? })
+    }
+
+    /// Like [`Self::transact`], so `work` may run twice, but with direct access to the [`Batch`].
+    ///
+    /// The database begins and ends the transaction. If `work` calls [`Batch::begin_txn`], [`Batch::commit_txn`] or
+    /// [`Batch::rollback_txn`], the transaction is rolled back and fails with [`BatchError::EndedWithin`].
+    pub fn write<T>(
+        &self,
+        mut work: impl FnMut(&mut Batch) -> Result<T, BatchError>,
+    ) -> Result<Committed<T>, WriteError> {
+        let (txn_id, Ok(value)) =
+            self.committer.write(self.durability, |batch| work(batch).map(Ok::<T, Infallible>))?;
         Ok(Committed { txn_id, value })
     }
 
-    /// Opens a transaction. Others wait until it has ended, and it begins when those before it are committed: where
-    /// many threads write, [`Self::write`] commits more of them with one sync.
+    /// Opens a transaction. It waits for earlier transactions to commit, and blocks other writers until it ends. With
+    /// many writing threads, [`Self::transact`] needs fewer syncs.
     pub fn begin_write(&self) -> Result<WriteTxn<'_>, WriteError> {
         WriteTxn::begin(&self.committer, self.durability)
     }
 
-    /// Makes every commit so far durable. Returns the last of them, by its txn id.
+    /// Makes all commits so far durable, and returns the id of the last one.
     pub fn sync(&self) -> Result<TxnId, WriteError> {
         self.committer.sync()
     }
 
-    /// Opens a snapshot of what is committed.
+    /// Opens a snapshot of the committed state.
+    #[track_caller]
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        self.read().into()
+    }
+
+    /// Like [`Self::snapshot`], but returns the underlying reader.
     #[track_caller]
     #[must_use]
     pub fn read(&self) -> ReadTxn {
         self.engine.read()
     }
 
-    /// The engine below.
+    /// The underlying engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
         &self.engine
     }
 }
 
-/// Drawn from the standard library's source of random hash keys, which the operating system seeds.
+/// Uses the standard library's random hash keys, which the operating system seeds.
 fn random_database_id() -> DatabaseId {
     use std::hash::{BuildHasher, RandomState};
     let half = || u128::from(RandomState::new().hash_one(committer::now_micros()));

@@ -9,7 +9,7 @@ use super::page::{PAGE_BYTES, Page};
 /// A page of the mapped data file. The file must be long enough: reading past its end raises SIGBUS.
 ///
 /// # Panics
-/// When the page lies outside the map.
+/// If the page lies outside the map.
 pub(crate) fn mapped_page(map: &FileMap, number: PageNumber) -> &Page {
     // SAFETY: the store that owns the map holds the directory's lock, and the checkpointer never writes a page that a
     // live reader may have borrowed.
@@ -23,15 +23,15 @@ pub fn view(bytes: &[u8; PAGE_BYTES]) -> &Page {
     unsafe { &*std::ptr::from_ref(bytes).cast::<Page>() }
 }
 
-/// Says that a cache line of a page will be read soon. Nothing waits for it, and nothing is read by the program.
+/// Prefetches one cache line of a page, without waiting for it.
 ///
 /// # Panics
-/// When the line is not one of the page.
+/// If the line is outside the page.
 #[inline]
-pub(crate) fn read_soon(page: &Page, line: usize) {
+pub(crate) fn prefetch_line(page: &Page, line: usize) {
     let byte = &page.bytes()[line * CACHE_LINE_BYTES];
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: the instruction is there on every processor of this architecture, and changes nothing that can be observed.
+    // SAFETY: every x86-64 processor has this instruction, and it has no observable effect.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(std::ptr::from_ref(byte).cast::<i8>());
     }
@@ -39,10 +39,9 @@ pub(crate) fn read_soon(page: &Page, line: usize) {
     std::hint::black_box(byte);
 }
 
-/// As [`read_soon`], of all lines of a page.
-pub(crate) fn read_all_soon(page: &Page) {
-    (0..PAGE_BYTES / CACHE_LINE_BYTES).for_each(|line| read_soon(page, line));
+/// Prefetches a whole page.
+pub(crate) fn prefetch_page(page: &Page) {
+    (0..PAGE_BYTES / CACHE_LINE_BYTES).for_each(|line| prefetch_line(page, line));
 }
 
-/// How much of memory a processor fetches at once, in bytes.
 pub(crate) const CACHE_LINE_BYTES: usize = 64;

@@ -1,15 +1,14 @@
-//! A batch: the transactions that are merged into one frame, executed one after the other.
+//! A batch: transactions that run one after the other and share one frame of the journal.
 //!
-//! Going back within a batch: to where the open transaction began, or to a savepoint in it.
+//! # Rollback
 //!
-//! Both are a [`Mark`]. What pages were is kept in an undo log, of which a mark is a length: going back puts back, from the
-//! newest on, what was noted behind it. A page is noted once between two marks, by a count of its `Arc`; the copy is made
-//! when it is written to next. So a mark costs what the table of open trees and the allocator's summaries take, and each
-//! page that is touched behind it costs one copy, which counts towards the batch's memory until the transaction ends.
+//! The start of a transaction and each savepoint are a [`BatchMark`], which includes a position in the undo log of the
+//! pages. A page is logged at most once between two marks, by cloning its `Arc`; the next write then copies it. A mark
+//! costs a copy of the open trees and of the allocator's summaries. Each page written after a mark costs one page copy,
+//! which counts towards the batch's memory until the transaction ends.
 //!
-//! What is gone back over leaves no trace: pages, page numbers, the allocator, trees, names, operations and where their
-//! values stand are what they would be had it never been done, and the record comes out the same, byte for byte. Only the
-//! count of tree mutations goes on: it says what was executed.
+//! A rollback leaves no trace: the record is byte for byte the same as if the undone operations had never run. Only the
+//! mutation counter is not restored, because it counts executed work.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +17,7 @@ use calamus_disk::ids::{Digest, PageNumber, Timeline, TxnId};
 use parking_lot::ArcMutexGuard;
 
 use super::error::BatchError;
-use super::operations::{InTree, Pending, PendingValue};
+use super::operations::{Pending, PendingValue, PutIndex};
 use super::pages::{BatchPages, PagesMark};
 use super::trees::{OpenTrees, TreeNames};
 use crate::journal::frame::MAX_PAYLOAD_BYTES;
@@ -29,11 +28,11 @@ use crate::tree::btree::{PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;
 use crate::tree::page::superblock::Superblock;
 
-/// How much larger than its record the changed pages of a batch may be in memory. The record of a page that changed in a
-/// few bytes is a hundredth of the page; what is between is a matter of memory, not of the journal.
+/// How many times larger than the record limit the changed pages of a batch may be in memory. The diff of a small
+/// change is a hundredth of its page, so the record limit alone does not bound memory.
 pub const PAGES_PER_RECORD: usize = 4;
 
-/// An open batch. Only one is open at a time; dropping it drops what it did.
+/// An open batch of transactions. Only one batch is open at a time, and dropping it discards its changes.
 ///
 /// Each transaction runs between [`Self::begin_txn`] and [`Self::commit_txn`] or [`Self::rollback_txn`].
 pub struct Batch {
@@ -46,17 +45,17 @@ pub struct Batch {
     pub(super) last_txn: TxnId,
     pub(super) operations: Vec<Pending>,
     pub(super) names: TreeNames,
-    pub(super) in_tree: InTree,
-    /// The operations that took their value into themselves since the open transaction began, oldest first.
+    pub(super) puts: PutIndex,
+    /// The operations whose values the open transaction copied out of the tree, oldest first. Needed for rollback.
     pub(super) kept: Vec<usize>,
     pub(super) operation_bytes: usize,
     pub(super) record_limit: usize,
     pub(super) open: Option<OpenTxn>,
-    /// Who has the batch may only use the open transaction, and not end it.
+    /// User code holds the batch, and must not begin or end transactions.
     pub(super) lent: bool,
-    /// The method that tried to, since it was lent.
+    /// The first forbidden method that was called while the batch was lent.
     pub(super) misused: Option<&'static str>,
-    /// Last, so that it is released last.
+    /// The batch lock. Declared last, so that it is released last.
     pub(super) exclusive: ArcMutexGuard<parking_lot::RawMutex, ()>,
 }
 
@@ -78,7 +77,7 @@ impl Batch {
             last_txn: builds_on,
             operations: Vec::new(),
             names: TreeNames::default(),
-            in_tree: InTree::default(),
+            puts: PutIndex::default(),
             kept: Vec::new(),
             operation_bytes: 0,
             record_limit: 0,
@@ -91,28 +90,30 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Lets the record begin another timeline. Whoever has the state that this batch builds on takes it for void: only the
-    /// directory in which it is made may have it applied.
+    /// Starts a new timeline with this record. Any other node with the same base state treats the record as void, so
+    /// only the directory that creates it may apply it.
     pub(crate) fn begin_timeline(&mut self, timeline: Timeline) {
         self.superblock.timeline = timeline;
     }
 
-    /// Sets the most that the record may take, in bytes; no frame has more than 16 MiB, or than a segment of the journal
-    /// holds. [`Self::seal`] keeps to it. The pages that the batch changes may take [`PAGES_PER_RECORD`] times as much in
-    /// memory: an operation that needs more fails with [`BatchError::TooManyPages`].
+    /// Limits the size of the record; [`Self::seal`] enforces the limit. It is capped at 16 MiB and at the capacity of
+    /// a journal segment.
+    ///
+    /// Changed pages may use [`PAGES_PER_RECORD`] times as much memory. An operation that needs more fails with
+    /// [`BatchError::TooManyPages`].
     pub fn limit_record(&mut self, bytes: usize) {
         let bytes = bytes.min(MAX_PAYLOAD_BYTES);
         self.record_limit = bytes.min(self.store.journal.max_payload_bytes());
         self.pages.limit_memory(PAGES_PER_RECORD * bytes);
     }
 
-    /// The most that the record may take, in bytes.
+    /// The maximum size of the record, in bytes.
     #[must_use]
     pub fn record_limit(&self) -> usize {
         self.record_limit
     }
 
-    /// The newest staged transaction that this batch sees of those before it.
+    /// The last transaction of the staged state that this batch builds on.
     #[must_use]
     pub fn builds_on(&self) -> TxnId {
         self.builds_on
@@ -124,7 +125,7 @@ impl Batch {
         self.superblock.timeline
     }
 
-    /// How many transactions have changed something.
+    /// The number of transactions that changed something.
     #[must_use]
     pub fn txns(&self) -> u64 {
         self.last_txn.0 - self.builds_on.0
@@ -136,31 +137,31 @@ impl Batch {
         self.last_txn == self.builds_on
     }
 
-    /// Fails if the record may come out larger than its limit, by [`Self::record_bytes_bound`].
+    /// Fails if [`Self::record_bytes_bound`] exceeds the record limit.
     pub fn check_record_bound(&self) -> Result<(), BatchError> {
         let (bytes, limit) = (self.record_bytes_bound(), self.record_limit);
         if bytes > limit { Err(BatchError::TooLarge { bytes, limit }) } else { Ok(()) }
     }
 
-    /// What the pages that the batch changed take in memory, in bytes.
+    /// The memory that the changed pages use, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.pages.memory_bytes()
     }
 
-    /// How many pages the batch frees so far. Ending it takes a millisecond for some thousands of them.
+    /// The number of pages freed so far. Sealing takes about a millisecond per few thousand freed pages.
     #[must_use]
     pub fn pages_freed(&self) -> u64 {
         self.pages.copies.freed.pages()
     }
 
-    /// An upper bound of the record's size, in bytes. It counts each changed page as a whole one: where many pages
-    /// changed a little, the record is far smaller, as [`Self::seal`] finds out.
+    /// An upper bound of the record's size, in bytes. It counts each changed page in full, so the record of many small
+    /// changes is far smaller.
     #[must_use]
     pub fn record_bytes_bound(&self) -> usize {
-        // The superblock, and the branches above the tree of trees' leaves.
+        // Sealing changes the superblock and the branches of the tree of trees.
         const AT_THE_END: usize = 8 * PAGE_BYTES;
-        // A tree that changed gets its new state in place: header, ranges and bytes of that diff.
+        // The diff that updates the state of a changed tree in place.
         const PER_OPEN_TREE: usize = 128;
         RECORD_HEADER_BYTES
             + self.pages.bytes_bound()
@@ -169,22 +170,22 @@ impl Batch {
             + AT_THE_END
     }
 
-    /// From here on the open transaction is used by others, who may not end it: the methods that would do nothing, and
-    /// [`Self::take_back`] tells of it.
+    /// Call before handing the batch to user code. Methods that begin or end a transaction then do nothing, and
+    /// [`Self::take_back`] reports the attempt.
     pub(crate) fn lend(&mut self) {
         (self.lent, self.misused) = (true, None);
     }
 
-    /// The end of [`Self::lend`].
+    /// Reverts [`Self::lend`].
     ///
     /// # Errors
-    /// [`BatchError::EndedWithin`] if somebody tried to end the transaction. It is open all the same.
+    /// [`BatchError::EndedWithin`] if user code tried to end the transaction, which is still open.
     pub(crate) fn take_back(&mut self) -> Result<(), BatchError> {
         self.lent = false;
         self.misused.take().map_or(Ok(()), |method| Err(BatchError::EndedWithin(method)))
     }
 
-    /// Whether the batch is lent; then the method is noted, the first of them.
+    /// Returns whether the batch is lent, and if so records the first misuse.
     fn is_lent(&mut self, method: &'static str) -> bool {
         if self.lent {
             self.misused.get_or_insert(method);
@@ -192,10 +193,10 @@ impl Batch {
         self.lent
     }
 
-    /// Begins a transaction, and says which id it gets if it changes something.
+    /// Begins a transaction. Returns the id that it gets if it changes something.
     ///
     /// # Panics
-    /// When one is open.
+    /// If a transaction is open.
     pub fn begin_txn(&mut self) -> TxnId {
         if self.is_lent("begin_txn") {
             return self.last_txn.next();
@@ -207,10 +208,10 @@ impl Batch {
         self.last_txn.next()
     }
 
-    /// Ends the transaction; its id if it changed something.
+    /// Ends the transaction and keeps its changes in the batch. Returns its id if it changed something.
     ///
     /// # Panics
-    /// When none is open.
+    /// If no transaction is open.
     pub fn commit_txn(&mut self) -> Option<TxnId> {
         if self.is_lent("commit_txn") {
             return None;
@@ -225,10 +226,10 @@ impl Batch {
         Some(self.last_txn)
     }
 
-    /// What the open transaction did so far to the space that the database takes.
+    /// The effect of the open transaction on the size of the database.
     ///
     /// # Panics
-    /// When none is open.
+    /// If no transaction is open.
     #[must_use]
     pub fn footprint(&self) -> Footprint {
         let open = self.open.as_ref().expect("a transaction is open");
@@ -242,22 +243,21 @@ impl Batch {
         }
     }
 
-    /// Undoes the transaction, and nothing else of the batch.
+    /// Rolls the open transaction back. Earlier transactions of the batch are unaffected.
     ///
     /// # Panics
-    /// When none is open.
+    /// If no transaction is open.
     pub fn rollback_txn(&mut self) {
         if self.is_lent("rollback_txn") {
             return;
         }
         let open = self.open.take().expect("a transaction is open");
-        self.go_back(&open.begin);
+        self.restore(&open.begin);
         self.pages.forget_marks();
         self.kept.clear();
     }
 
-    /// Remembers where the open transaction stands, so that [`Self::rollback_to`] can undo what it does from here on and
-    /// nothing else. Savepoints nest, and go with their transaction.
+    /// Creates a savepoint for [`Self::rollback_to`]. Savepoints nest, and end with their transaction.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -273,15 +273,15 @@ impl Batch {
     ///     assert!(txn.get("birds", b"heron")?.is_some());
     ///     Ok(())
     /// })?;
-    /// assert!(!database.read().trees()?.iter().any(|(name, _)| name == "fish"));
+    /// assert!(database.read().tree_info("fish")?.is_none());
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Panics
-    /// When no transaction is open.
+    /// If no transaction is open.
     pub fn savepoint(&mut self) -> Savepoint {
-        // One count for all batches: so a savepoint of one is none of another.
+        // A global counter, so that one batch never accepts a savepoint of another.
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let changed = self.open.as_ref().expect("a transaction is open").changed;
         let mark = self.mark(changed);
@@ -290,30 +290,28 @@ impl Batch {
         savepoint
     }
 
-    /// Undoes what the open transaction did since `savepoint`, which stays: it can be gone back to again. Those made
-    /// behind it are gone.
+    /// Undoes the changes since `savepoint`. The savepoint stays valid, and later savepoints are discarded.
     ///
     /// # Errors
-    /// [`BatchError::NoSuchSavepoint`] if it was made in another transaction, or behind one that was gone back to. Then
-    /// nothing changes.
+    /// [`BatchError::NoSuchSavepoint`] if it was discarded or belongs to another transaction. Nothing changes then.
     ///
     /// # Panics
-    /// When no transaction is open.
+    /// If no transaction is open.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), BatchError> {
         let mut open = self.open.take().expect("a transaction is open");
         let place = open.savepoints.iter().rposition(|(other, _)| *other == savepoint);
         if let Some(place) = place {
             open.savepoints.truncate(place + 1);
             let mark = &open.savepoints[place].1;
-            self.go_back(mark);
+            self.restore(mark);
             open.changed = mark.changed;
         }
         self.open = Some(open);
         place.map(drop).ok_or(BatchError::NoSuchSavepoint)
     }
 
-    fn mark(&mut self, changed: bool) -> Mark {
-        Mark {
+    fn mark(&mut self, changed: bool) -> BatchMark {
+        BatchMark {
             pages: self.pages.mark(),
             trees: self.trees.clone(),
             operations: self.operations.len(),
@@ -324,15 +322,15 @@ impl Batch {
         }
     }
 
-    fn go_back(&mut self, mark: &Mark) {
+    fn restore(&mut self, mark: &BatchMark) {
         self.pages.roll_back_to(&mark.pages);
         self.trees = mark.trees.clone();
-        self.in_tree.truncate(&self.operations, mark.operations);
+        self.puts.truncate(&self.operations, mark.operations);
         self.operations.truncate(mark.operations);
-        // The tree has the values again that these took into themselves because they were to go from it.
+        // The values that were saved after the mark are in the tree again.
         for place in self.kept.drain(mark.kept..).filter(|place| *place < mark.operations) {
             self.operations[place].value = PendingValue::InTree(None);
-            self.in_tree.put_back(&self.operations, place);
+            self.puts.put_back(&self.operations, place);
         }
         self.names.truncate(mark.names);
         self.operation_bytes = mark.operation_bytes;
@@ -345,16 +343,16 @@ impl PageSource for Batch {
     }
 }
 
-/// A place in an open transaction that it can go back to: see [`Batch::savepoint`].
+/// A point that an open transaction can roll back to: see [`Batch::savepoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Savepoint(u64);
 
-/// The state of a batch.
-pub(super) struct Mark {
+/// A state of the batch that a rollback can restore.
+pub(super) struct BatchMark {
     pages: PagesMark,
     trees: OpenTrees,
     operations: usize,
-    /// How many values operations had taken into themselves.
+    /// The length of `Batch::kept`.
     kept: usize,
     names: usize,
     operation_bytes: usize,
@@ -363,9 +361,9 @@ pub(super) struct Mark {
 
 /// The open transaction.
 pub(super) struct OpenTxn {
-    begin: Mark,
-    /// Those that can be gone back to, oldest first.
-    savepoints: Vec<(Savepoint, Mark)>,
+    begin: BatchMark,
+    /// The valid savepoints, oldest first.
+    savepoints: Vec<(Savepoint, BatchMark)>,
     pub(super) changed: bool,
     /// Pages in use when it began.
     pages_in_use: u64,

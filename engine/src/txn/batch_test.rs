@@ -1,4 +1,4 @@
-//! What a batch refuses, and what it does not.
+//! The limits of a batch.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::store::ops::{OperationKind, OperationView, ValueAt};
 use crate::tree::btree::TreeState;
 use crate::tree::page::PAGE_BYTES;
 
-/// With a journal whose segments hold the longest record there can be.
+/// An engine whose journal segments hold the largest possible record.
 fn engine() -> Engine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let journal = JournalOptions { segment_bytes: 18 << 20, ..options().journal };
@@ -31,26 +31,25 @@ fn create_trees(batch: &mut Batch, count: usize) -> Result<(), BatchError> {
 }
 
 #[test]
-fn a_batch_names_no_more_trees_than_its_record_can() {
+fn tree_names_are_limited_per_batch() {
     let engine = engine();
     let mut batch = engine.begin_batch().expect("memory");
     batch.begin_txn();
     let error = create_trees(&mut batch, MAX_NAMES + 1).expect_err("one too many");
     assert!(matches!(error, BatchError::TooManyTrees), "{error}");
     batch.rollback_txn();
-    // What was rolled back names nothing.
+    // The rollback has released the names.
     batch.begin_txn();
-    create_trees(&mut batch, MAX_NAMES).expect("just as many as there may be");
+    create_trees(&mut batch, MAX_NAMES).expect("exactly the limit");
     assert!(matches!(batch.put("one more", b"k", b"v"), Err(BatchError::NoSuchTree(_))));
-    batch.put("7", b"k", b"v").expect("its name is there already");
+    batch.put("7", b"k", b"v").expect("the name is already in the table");
     batch.commit_txn();
     let staged = batch.seal(1).expect("it fits").expect("changed something");
     let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     assert_eq!((record.trees.len(), record.operations.len()), (MAX_NAMES, MAX_NAMES + 1));
 }
 
-/// An engine with a tree whose `count` keys, as [`small_key`] names them, stand about one in a leaf: long values fill the
-/// rest. It is staged, which is all that a batch on top of it sees.
+/// An engine with a staged tree of `count` [`small_key`]s, about one per leaf. Long values fill the rest of each leaf.
 fn engine_with_leaves(count: usize) -> Engine {
     let engine = engine();
     for first in (0..count).step_by(250) {
@@ -74,7 +73,7 @@ fn small_key(number: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_transaction_of_small_operations_is_stopped_at_the_bound_of_memory() {
+fn small_operations_stop_at_the_memory_limit() {
     let engine = engine_with_leaves(3_000);
     let mut batch = engine.begin_batch().expect("memory");
     let record_bytes = 256 << 10;
@@ -84,19 +83,19 @@ fn a_transaction_of_small_operations_is_stopped_at_the_bound_of_memory() {
         let error = (0..3_000).try_for_each(|number| batch.delete("t", &small_key(number)).map(drop));
         let error = error.expect_err("3,000 pages are 24 MiB");
         assert!(matches!(error, BatchError::TooManyPages(_)), "{error}");
-        // The bitmap is changed beside the tree.
+        // The bitmap changes in addition to the tree.
         let limit = PAGES_PER_RECORD * record_bytes + 4 * PAGE_BYTES;
         assert!((limit / 2..=limit).contains(&batch.memory_bytes()), "{} of {limit}", batch.memory_bytes());
         batch.rollback_txn();
         assert!(batch.memory_bytes() <= 100 * PAGE_BYTES, "round {round}: {}", batch.memory_bytes());
         batch.begin_txn();
-        batch.put("t", &small_key(7), &[round; 8]).expect("there is room again");
+        batch.put("t", &small_key(7), &[round; 8]).expect("the rollback released the memory");
         batch.commit_txn();
     }
 }
 
 #[test]
-fn what_undoing_needs_counts_too() {
+fn the_undo_log_counts_towards_memory() {
     let engine = engine_with_leaves(200);
     let mut batch = engine.begin_batch().expect("memory");
     batch.limit_record(512 << 10);
@@ -110,7 +109,7 @@ fn what_undoing_needs_counts_too() {
     assert!(matches!(error, BatchError::TooManyPages(_)), "{error}");
     batch.rollback_txn();
     assert_eq!(
-        batch.get("t", &small_key(0)).expect("readable").expect("there").value.to_vec().expect("8 bytes"),
+        batch.get("t", &small_key(0)).expect("readable").expect("exists").value.to_vec().expect("8 bytes"),
         [1; 8]
     );
 }
@@ -125,7 +124,7 @@ fn many_pages_that_change_a_little_fit_a_record() {
     }
     batch.commit_txn();
     assert!(batch.memory_bytes() > 2_000 * PAGE_BYTES, "{}", batch.memory_bytes());
-    assert!(batch.check_record_bound().is_err(), "the bound says more than the frame can hold");
+    assert!(batch.check_record_bound().is_err(), "the bound exceeds the frame");
     let staged = batch.seal(1).expect("and yet it fits").expect("changed something");
     assert!(staged.payload.bytes().len() < 1 << 20, "{}", staged.payload.bytes().len());
 }
@@ -155,10 +154,9 @@ fn a_freed_run_counts_once() {
     );
 }
 
-/// 60,000 pairs of a put and a range that takes it out again: looked for among all operations of the batch, they would
-/// take minutes.
+/// 60,000 pairs of a put and a range deletion. A linear search of the batch's operations would take minutes.
 #[test]
-fn ranges_cost_what_lies_in_them() {
+fn range_cost_does_not_grow_with_the_batch() {
     let engine = engine();
     let mut batch = engine.begin_batch().expect("memory");
     batch.begin_txn();
@@ -176,7 +174,7 @@ fn ranges_cost_what_lies_in_them() {
     let staged = batch.seal(1).expect("fits").expect("changed something");
     let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     let in_place = |operation: &&OperationView| matches!(operation.value, ValueAt::Span(..));
-    assert_eq!(record.operations.iter().filter(in_place).count(), 60, "those that are still in the tree");
+    assert_eq!(record.operations.iter().filter(in_place).count(), 60, "puts that are still in the tree");
     for operation in &record.operations {
         if operation.kind == OperationKind::Put && !in_place(&operation) {
             assert_eq!(operation.value, ValueAt::Inline(operation.key.clone()));
@@ -184,7 +182,7 @@ fn ranges_cost_what_lies_in_them() {
     }
 }
 
-/// What a rolled back transaction made earlier operations keep goes back to the tree, and out of the bound.
+/// A rollback discards the values that earlier puts saved, and removes them from the size bound.
 #[test]
 fn the_bound_holds_after_a_rollback() {
     let engine = engine();
@@ -199,16 +197,16 @@ fn the_bound_holds_after_a_rollback() {
     batch.put("t", b"other", &[3; 5_000]).expect("fits");
     batch.delete_range("t", Bound::Unbounded, Bound::Unbounded).expect("works");
     batch.rollback_txn();
-    // Their place was in the operations, and is in the pages again, and nowhere else.
+    // The values are only in the pages again.
     let bound = batch.record_bytes_bound();
     let bytes = batch.seal(1).expect("fits").expect("changed something").payload.bytes().len();
     assert!((2_000_000..3_000_000).contains(&bytes) && bytes <= bound, "{bytes}, at most {bound}");
-    assert!(bound < bytes + bytes / 2, "{bound} for {bytes}: what was undone is not counted");
+    assert!(bound < bytes + bytes / 2, "{bound} for {bytes}: undone changes are not counted");
 }
 
-/// The bound counts what the tree of trees needs at the end.
+/// The bound includes the changes that sealing makes to the tree of trees.
 #[test]
-fn the_bound_knows_of_trees() {
+fn the_bound_includes_the_tree_of_trees() {
     let engine = engine();
     for round in 0..3 {
         let mut batch = engine.begin_batch().expect("memory");
@@ -223,14 +221,14 @@ fn the_bound_knows_of_trees() {
         }
         batch.commit_txn();
         let bound = batch.record_bytes_bound();
-        // A thousand leaves and renamed trees are more than a frame, by the bound.
+        // The bound for a thousand leaves and renamed trees exceeds a frame.
         let bytes = batch.seal(1).expect("fits").expect("changed something").payload.bytes().len();
         assert!(bytes <= bound, "round {round}: {bytes}, at most {bound}");
     }
 }
 
 #[test]
-fn a_bound_longer_than_a_key_is_refused() {
+fn a_bound_longer_than_a_key_is_rejected() {
     let engine = engine();
     let mut batch = engine.begin_batch().expect("memory");
     batch.begin_txn();
@@ -242,12 +240,12 @@ fn a_bound_longer_than_a_key_is_refused() {
         let refused = batch.delete_range("t", start, end);
         assert!(matches!(refused, Err(BatchError::KeyLength(70_000))), "{refused:?}");
     }
-    assert_eq!(batch.delete_range("t", Bound::Included(&[]), Bound::Unbounded).expect("an empty bound is one"), 1);
+    assert_eq!(batch.delete_range("t", Bound::Included(&[]), Bound::Unbounded).expect("an empty bound is valid"), 1);
 }
 
 /// A leader that only reads must not read all bitmaps again for each batch.
 #[test]
-fn a_batch_that_changes_nothing_leaves_the_allocator() {
+fn an_empty_batch_keeps_the_cached_allocator() {
     let engine = engine();
     assert_eq!(engine.status().free_pages, None, "nothing was executed here yet");
     drop(engine.begin_batch().expect("memory"));
@@ -259,17 +257,17 @@ fn a_batch_that_changes_nothing_leaves_the_allocator() {
     batch.commit_txn();
     batch.seal(1).expect("fits").expect("changed something");
     engine.drop_staged();
-    assert_eq!(engine.status().free_pages, None, "it knew what was dropped");
+    assert_eq!(engine.status().free_pages, None, "the allocator is dropped with the staged state");
 }
 
 /// A tree that would free more pages than a batch may is refused before its pages are read.
 #[test]
-fn a_tree_that_is_too_large_to_drop_is_refused_unread() {
+fn dropping_too_large_a_tree_fails_before_any_read() {
     let engine = engine();
     let mut batch = engine.begin_batch().expect("memory");
     batch.begin_txn();
     batch.create_tree("t").expect("new");
-    // Its root is nowhere.
+    // The root page does not exist.
     let (root, height) = (Some(PageNumber(u32::MAX)), 4);
     let huge = TreeState { root, height, entries: 1, pages: MAX_FREED_PAGES + 1, ..TreeState::default() };
     *batch.trees.open(&batch.pages, "t").expect("a name") = Some(huge);
@@ -278,9 +276,9 @@ fn a_tree_that_is_too_large_to_drop_is_refused_unread() {
     assert!(batch.pages.may_free(MAX_FREED_PAGES).is_ok());
 }
 
-/// A frame does not go over segments; what is too large for one is refused before anything is written.
+/// A frame cannot span segments, so a larger record is rejected before anything is written.
 #[test]
-fn a_record_that_no_segment_holds_is_refused_when_the_batch_ends() {
+fn seal_rejects_a_record_larger_than_a_segment() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let engine = create(&disk, Path::new("/node"), 1);
     let mut batch = engine.begin_batch().expect("memory");
@@ -293,5 +291,5 @@ fn a_record_that_no_segment_holds_is_refused_when_the_batch_ends() {
     let limit = (1 << 20) - 4096 - 64 - 64 - FRAME_HEADER_BYTES;
     let refused = batch.seal(1).map(drop);
     assert!(matches!(refused, Err(BatchError::TooLarge { bytes, limit: found }) if bytes > limit && found == limit));
-    assert!(commit(&engine, |batch| drop(batch.create_tree("t"))).is_some(), "the next one goes on");
+    assert!(commit(&engine, |batch| drop(batch.create_tree("t"))).is_some(), "the next batch works");
 }

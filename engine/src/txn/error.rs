@@ -1,4 +1,4 @@
-//! Why a batch cannot go on.
+//! The errors of operations within a transaction.
 
 use calamus_disk::error::StorageError;
 
@@ -6,7 +6,7 @@ use super::trees::{MAX_NAME_BYTES, MAX_NAMES};
 use crate::space::DiskFull;
 use crate::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind};
 
-/// Why an operation of a batch failed. Something of the operation may be left: the caller rolls the transaction back.
+/// Why an operation in a transaction failed. A failed write may be half done, so the caller must roll back.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum BatchError {
@@ -16,7 +16,7 @@ pub enum BatchError {
     /// There is no tree of this name.
     #[error("there is no tree named {0:?}; create it first")]
     NoSuchTree(String),
-    /// A tree of this name is there already.
+    /// A tree of this name already exists.
     #[error("there is a tree named {0:?} already; drop it first, or choose another name")]
     TreeExists(String),
     /// The key is empty or too long.
@@ -27,17 +27,17 @@ pub enum BatchError {
     ValueLength(usize),
     /// A value of a multi-value tree is empty or too long.
     #[error(
-        "a value of {0} bytes: the values of a multi-value tree are sorted as keys are, and have 1 to {MAX_KEY_BYTES} bytes; \
-         keep longer ones in a plain tree, and here what they are found by"
+        "a value of {0} bytes: values in a multi-value tree are sorted like keys, and have 1 to {MAX_KEY_BYTES} bytes; \
+         store longer data in a plain tree, and its key here"
     )]
     SortedValueLength(usize),
     /// The operation is for trees with one value under each key.
     #[error(
-        "the tree {0:?} has many values under a key; use `add`, `remove_value` and `delete`, or a tree made by `create_tree`"
+        "the tree {0:?} has many values under a key; use `add`, `remove_value` and `delete`, or a tree from `create_tree`"
     )]
     ManyValues(String),
     /// The operation is for trees with many values under a key.
-    #[error("the tree {0:?} has one value under each key; use `put`, or a tree made by `create_multi_tree`")]
+    #[error("the tree {0:?} has one value under each key; use `put`, or a tree from `create_multi_tree`")]
     OneValue(String),
     /// A tree's name is empty or too long.
     #[error("a tree name of {0} bytes: names have 1 to {MAX_NAME_BYTES} bytes")]
@@ -47,24 +47,23 @@ pub enum BatchError {
     TooLarge {
         /// The size of the record.
         bytes: usize,
-        /// The most that fits.
+        /// The maximum size.
         limit: usize,
     },
-    /// The batch changes or frees more pages than it may hold; which of them.
+    /// The batch changes or frees too many pages. The text names the limit.
     #[error("the transaction is too large: {0}; split it, and delete large ranges and trees in parts")]
     TooManyPages(String),
-    /// The operations of the batch speak of more trees than its record can name.
+    /// The batch uses more trees than a record can name.
     #[error("the transactions of one batch name more than {MAX_NAMES} trees; split them")]
     TooManyTrees,
-    /// A savepoint cannot be gone back to.
-    #[error(
-        "there is no such savepoint: it was made in another transaction, or behind a savepoint that was gone back to"
-    )]
+    /// The savepoint is no longer valid.
+    #[error("there is no such savepoint: it belongs to another transaction, or an earlier savepoint was restored")]
     NoSuchSavepoint,
-    /// A transaction of a [`Database`](crate::Database) was to be ended by a method of the batch that it runs in.
+    /// A transaction of a [`Database`](crate::Database) called a method that begins or ends transactions.
     #[error(
-        "`{0}` was called in a transaction that its database ends itself: nothing of it is left. Return `Ok` from the closure, \
-         or call `WriteTxn::commit`, to commit it; return an error to undo it; `savepoint` and `rollback_to` undo a part"
+        "`{0}` was called in a transaction that the database manages, so the transaction was rolled back. Return `Ok` from \
+         the closure, or call `WriteTxn::commit`, to commit; return an error to roll back; `savepoint` and `rollback_to` \
+         undo a part"
     )]
     EndedWithin(&'static str),
     /// The disk is short of space.
@@ -73,7 +72,7 @@ pub enum BatchError {
     /// Memory for page versions ran out, and checkpoints did not free it in time.
     #[error("no memory for further writes: page versions take {bytes} bytes and the disk does not keep up; try again")]
     NoMemory {
-        /// What they take.
+        /// The memory that page versions use.
         bytes: usize,
     },
     /// Memory for page versions ran out because a reader was never dropped.
@@ -90,13 +89,13 @@ pub enum BatchError {
 }
 
 impl BatchError {
-    /// Whether the batch has no room for more. Alone in it, a transaction has more.
+    /// Whether the batch reached a size limit. The transaction may succeed in a batch of its own.
     #[must_use]
     pub fn is_of_size(&self) -> bool {
         matches!(self, Self::TooLarge { .. } | Self::TooManyPages(_) | Self::TooManyTrees)
     }
 
-    /// A tree is of this kind, and the operation is for the other.
+    /// The error for an operation that does not support trees of this `kind`.
     pub(super) fn other_kind(kind: TreeKind, tree: &str) -> Self {
         match kind {
             TreeKind::Plain => Self::OneValue(tree.to_owned()),

@@ -1,16 +1,4 @@
-//! A cursor that changes the tree under it.
-//!
-//! It is stable because it holds no page: its place is a key, copied, and what it does next is a descent to that key in
-//! the tree as it then is. So whatever the transaction writes meanwhile, through this cursor or before it was made,
-//! `next` goes to the first entry above the key, and `previous` to the last one below, of those that are there *now*.
-//! The cursor has the batch to itself as long as it lives; [`WriteCursor::batch`] lends it for writes beside the cursor.
-//!
-//! Over a multi-value tree it walks from key to key, and deletes a key with all its values.
-//!
-//! A deleted entry leaves the cursor between its neighbours, so deleting while walking meets each entry once, in both
-//! directions.
-//!
-//! Values that are written where they will stand, and not copied there.
+//! Handles that write in place: a cursor that changes its tree, and a value that is filled in its pages.
 
 use std::io;
 
@@ -20,140 +8,129 @@ use super::batch::Batch;
 use super::error::BatchError;
 use super::pages::BatchPages;
 use crate::tree::btree::multi::Keys;
-use crate::tree::btree::{Entry, PageStore, ReadError, ValueLocation};
+use crate::tree::btree::{CursorState, Entry, PageStore, ReadError, ValueLocation};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
-/// A place in a tree of an open transaction, for reading and writing there. See [`Batch::cursor_mut`].
+/// A cursor that can change its tree. See [`Batch::cursor_mut`].
+///
+/// Its position is a copied key, and every move searches the current tree, so writes never invalidate it. After a
+/// deletion it lies between the neighbours of the deleted entry. A scan that deletes entries therefore visits each
+/// entry once, in either direction.
+///
+/// In a multi-value tree it moves from key to key, and deletes a key with all its values.
 pub struct WriteCursor<'b> {
     batch: &'b mut Batch,
     tree: String,
-    standing: Standing,
-    /// The key at or behind which it stands; its memory is used again.
+    state: CursorState,
+    /// The current key. Its entry may have been deleted.
     key: Vec<u8>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
-    /// `next` goes to the first entry, `previous` to the last.
-    Nowhere,
-    /// At the entry under `key`, as long as there is one.
-    At,
-    BeforeFirst,
-    BehindLast,
 }
 
 impl<'b> WriteCursor<'b> {
     pub(super) fn new(batch: &'b mut Batch, tree: &str) -> Self {
-        Self { batch, tree: tree.to_owned(), standing: Standing::Nowhere, key: Vec::new() }
+        Self { batch, tree: tree.to_owned(), state: CursorState::Unpositioned, key: Vec::new() }
     }
 
-    /// Moves as a cursor over the tree as it is now does, and stands where that one stood.
+    /// Runs `walk` on a new read cursor, and adopts its position.
     fn go(
         &mut self,
-        off_the_end: Standing,
+        off_the_end: CursorState,
         walk: impl FnOnce(&mut Keys<'_, BatchPages>, &[u8]) -> Result<bool, ReadError>,
     ) -> Result<bool, BatchError> {
-        let no_tree = || BatchError::NoSuchTree(self.tree.clone());
-        let mut cursor = self.batch.keys(&self.tree)?.ok_or_else(no_tree)?;
-        let there = walk(&mut cursor, &self.key)?;
-        if there {
+        let mut cursor = self.batch.tree(&self.tree)?.keys();
+        let found = walk(&mut cursor, &self.key)?;
+        if found {
             let key = cursor.key();
             self.key.clear();
             self.key.extend_from_slice(key);
-            self.standing = Standing::At;
+            self.state = CursorState::AtEntry;
         } else {
-            self.standing = off_the_end;
+            self.state = off_the_end;
         }
-        Ok(there)
+        Ok(found)
     }
 
-    /// Goes to the first entry. `false` if there is none.
+    /// Moves to the first entry, and returns whether it exists.
     pub fn first(&mut self) -> Result<bool, BatchError> {
-        self.go(Standing::BehindLast, |cursor, _| cursor.first())
+        self.go(CursorState::AfterLast, |cursor, _| cursor.first())
     }
 
-    /// Goes to the last entry. `false` if there is none.
+    /// Moves to the last entry, and returns whether it exists.
     pub fn last(&mut self) -> Result<bool, BatchError> {
-        self.go(Standing::BeforeFirst, |cursor, _| cursor.last())
+        self.go(CursorState::BeforeFirst, |cursor, _| cursor.last())
     }
 
-    /// Goes to the first entry whose key is `key` or above. `false` if there is none.
+    /// Moves to the first entry whose key is `key` or above, and returns whether it exists.
     pub fn seek(&mut self, key: &[u8]) -> Result<bool, BatchError> {
-        self.go(Standing::BehindLast, |cursor, _| cursor.seek(key))
+        self.go(CursorState::AfterLast, |cursor, _| cursor.seek(key))
     }
 
-    /// Goes to the last entry whose key is `key` or below. `false` if there is none.
+    /// Moves to the last entry whose key is `key` or below, and returns whether it exists.
     pub fn seek_back(&mut self, key: &[u8]) -> Result<bool, BatchError> {
-        self.go(Standing::BeforeFirst, |cursor, _| cursor.seek_back(key))
+        self.go(CursorState::BeforeFirst, |cursor, _| cursor.seek_back(key))
     }
 
-    /// Goes to the next entry. `false` if there is none.
-    #[expect(clippy::should_implement_trait, reason = "a cursor is no iterator: what it shows is borrowed from it")]
+    /// Moves to the next entry, and returns whether it exists.
+    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
     pub fn next(&mut self) -> Result<bool, BatchError> {
-        match self.standing {
-            Standing::Nowhere | Standing::BeforeFirst => self.first(),
-            Standing::BehindLast => Ok(false),
-            Standing::At => self.go(Standing::BehindLast, |cursor, key| {
+        match self.state {
+            CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
+            CursorState::AfterLast => Ok(false),
+            CursorState::AtEntry => self.go(CursorState::AfterLast, |cursor, key| {
                 Ok(cursor.seek(key)? && (cursor.key() != key || cursor.next()?))
             }),
         }
     }
 
-    /// Goes to the entry before. `false` if there is none.
+    /// Moves to the previous entry, and returns whether it exists.
     pub fn previous(&mut self) -> Result<bool, BatchError> {
-        match self.standing {
-            Standing::Nowhere | Standing::BehindLast => self.last(),
-            Standing::BeforeFirst => Ok(false),
-            Standing::At => self.go(Standing::BeforeFirst, |cursor, key| {
+        match self.state {
+            CursorState::Unpositioned | CursorState::AfterLast => self.last(),
+            CursorState::BeforeFirst => Ok(false),
+            CursorState::AtEntry => self.go(CursorState::BeforeFirst, |cursor, key| {
                 Ok(cursor.seek_back(key)? && (cursor.key() != key || cursor.previous()?))
             }),
         }
     }
 
-    /// The key at which the cursor stands, or between whose neighbours, if its entry was deleted; `None` if it stands at
-    /// neither.
+    /// The current key, even if its entry was deleted. `None` if the cursor is not at a key.
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
-        (self.standing == Standing::At).then_some(self.key.as_slice())
+        (self.state == CursorState::AtEntry).then_some(self.key.as_slice())
     }
 
-    /// The entry at which the cursor stands; `None` if it stands at none, or it was deleted.
+    /// The current entry. `None` if it was deleted, or the cursor is not at a key.
     pub fn entry(&self) -> Result<Option<Entry<'_>>, BatchError> {
-        match self.key() {
-            Some(key) => self.batch.get(&self.tree, key),
-            None => Ok(None),
-        }
+        self.key().map_or(Ok(None), |key| self.batch.get(&self.tree, key))
     }
 
-    /// Deletes the entry at which the cursor stands; its version, `None` if there is none. The cursor then stands between
-    /// its neighbours.
+    /// Deletes the current entry, if any, and returns its version.
     pub fn delete(&mut self) -> Result<Option<TxnId>, BatchError> {
-        match self.standing {
-            Standing::At => self.batch.delete(&self.tree, &self.key),
+        match self.state {
+            CursorState::AtEntry => self.batch.delete(&self.tree, &self.key),
             _ => Ok(None),
         }
     }
 
-    /// Writes a value under the key at which the cursor stands; the version of what it replaces, `None` if that was
-    /// deleted.
+    /// Writes a value under the current key. Returns the replaced version, or `None` if the entry was deleted.
     ///
     /// # Panics
-    /// When the cursor stands at no key.
+    /// If the cursor is not at a key.
     pub fn put(&mut self, value: &[u8]) -> Result<Option<TxnId>, BatchError> {
-        assert!(self.standing == Standing::At, "the cursor stands at no key");
+        assert!(self.state == CursorState::AtEntry, "the cursor is not at a key");
         self.batch.put(&self.tree, &self.key, value)
     }
 
-    /// The batch, for reads and writes beside the cursor, which stays right.
+    /// The batch, for other reads and writes. The cursor stays valid.
     pub fn batch(&mut self) -> &mut Batch {
         self.batch
     }
 }
 
-/// A value that was put and is to be filled, from its first byte to its last. What is not filled stays zero.
+/// A value that the caller writes directly into its pages, from start to end. Unwritten bytes stay zero.
 ///
-/// Either as an [`io::Write`], which takes no more than there is room for; or, with no copy at all, by writing into
-/// [`Self::chunk`] and calling [`Self::advance`].
+/// Use it as an [`io::Write`], which stops at the reserved length. To avoid even that copy, fill [`Self::chunk`] and
+/// call [`Self::advance`].
 pub struct Reserved<'b> {
     pub(super) pages: &'b mut BatchPages,
     pub(super) place: ValueLocation,
@@ -169,13 +146,13 @@ impl Reserved<'_> {
         self.previous
     }
 
-    /// How many bytes are still to be filled.
+    /// The number of bytes left to fill.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.length - self.filled
     }
 
-    /// The next bytes of the value that stand side by side: zeros, to be written. Empty at the value's end.
+    /// The next contiguous unwritten bytes of the value. Empty at the end of the value.
     pub fn chunk(&mut self) -> Result<&mut [u8], BatchError> {
         if self.remaining() == 0 {
             return Ok(&mut []);
@@ -196,10 +173,10 @@ impl Reserved<'_> {
         Ok(&mut self.pages.page_mut(page)?.bytes_mut()[range])
     }
 
-    /// So many bytes of [`Self::chunk`] are filled.
+    /// Marks `bytes` bytes of [`Self::chunk`] as written.
     ///
     /// # Panics
-    /// When that is more than there are.
+    /// If that exceeds [`Self::remaining`].
     pub fn advance(&mut self, bytes: usize) {
         assert!(bytes <= self.remaining(), "{bytes} bytes of a value with {} to be filled", self.remaining());
         self.filled += bytes;

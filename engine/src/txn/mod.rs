@@ -1,6 +1,14 @@
-//! Transactions: batches that write, snapshots that read, and the records that batches become.
+//! Transactions: a [`Batch`] writes, a [`ReadTxn`] reads a snapshot, and a [`Tree`] is one tree of either.
 //!
-//! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).
+//! | file | role |
+//! | --- | --- |
+//! | `batch` | the state of a batch; begin, commit, rollback, savepoints |
+//! | `write`, `in_place` | the operations that change trees; write cursors and reserved values |
+//! | `pages` | copy-on-write pages and their undo log |
+//! | `trees` | the tree of trees, and the trees that a batch has opened |
+//! | `operations` | the operations that the record will list |
+//! | `seal` | turning a batch into a record and staged page versions |
+//! | `read` | snapshots, and all read operations |
 
 mod batch;
 mod error;
@@ -33,7 +41,8 @@ pub use batch::{Batch, PAGES_PER_RECORD, Savepoint};
 pub use error::BatchError;
 pub use in_place::{Reserved, WriteCursor};
 pub use pages::{BatchPages, MAX_FREED_PAGES};
-pub use read::{ReadTxn, TreeView};
+pub(crate) use read::byte_bounds;
+pub use read::{ReadTxn, Snapshot, Tree, TreeView};
 pub use seal::Staged;
 pub(crate) use trees::list as list_trees;
 pub use trees::{MAX_NAME_BYTES, MAX_NAMES, TreeInfo};

@@ -20,7 +20,7 @@ fn engine() -> Engine {
     create(&disk, Path::new("/node"), 1)
 }
 
-/// As many values as take a tree of several pages, the key and the number in each.
+/// Adds `count` values to a key. Each contains the key and its number.
 fn fill(engine: &Engine, tree: &str, key: &str, count: u32) {
     for first in (0..count).step_by(200) {
         commit(engine, |batch| {
@@ -42,7 +42,7 @@ fn allocated(engine: &Engine) -> u32 {
 }
 
 fn info(engine: &Engine, name: &str) -> TreeInfo {
-    engine.read().tree_info(name).expect("readable").expect("it is there")
+    engine.read().tree_info(name).expect("readable").expect("exists")
 }
 
 fn counts(info: &TreeInfo) -> (TreeKind, u64, u64) {
@@ -50,7 +50,7 @@ fn counts(info: &TreeInfo) -> (TreeKind, u64, u64) {
 }
 
 #[test]
-fn each_kind_refuses_what_is_for_the_other_and_says_what_to_do() {
+fn operations_on_the_wrong_kind_fail_with_advice() {
     let engine = engine();
     commit(&engine, |batch| {
         batch.create_tree("plain").expect("works");
@@ -85,9 +85,9 @@ fn each_kind_refuses_what_is_for_the_other_and_says_what_to_do() {
     let Err(error) = read.get("multi", b"k") else { panic!("not one value") };
     assert!(error.to_string().contains("read its keys with `keys`"), "{error}");
     assert!(matches!(read.contains("plain", b"k", b"v"), Err(ReadError::OtherKind(TreeKind::Plain))));
-    let mut range = read.range("multi", Bound::Unbounded, Bound::Unbounded).expect("readable").expect("there");
+    let mut range = read.range("multi", Bound::Unbounded, Bound::Unbounded).expect("readable").expect("exists");
     assert!(matches!(range.next(), Err(ReadError::OtherKind(TreeKind::Multi))));
-    // What is not there has no values.
+    // A missing tree has no values.
     assert!(!read.contains("none", b"k", b"v").expect("readable"));
     assert!(!read.values("none", b"k").expect("readable").next().expect("readable"));
     assert_eq!(
@@ -114,7 +114,7 @@ fn an_emptied_tree_keeps_its_kind() {
 }
 
 #[test]
-fn a_transaction_that_is_rolled_back_leaves_trees_of_values_as_they_were() {
+fn rollback_restores_trees_of_values() {
     let engine = engine();
     fill(&engine, "m", "tree", 600);
     fill(&engine, "m", "page", 60);
@@ -168,21 +168,21 @@ fn trees_are_listed_renamed_and_dropped_with_all_their_space() {
         assert!(batch.rename_tree("multi", "renamed").expect("works"));
         let now = batch.list_trees().expect("readable");
         assert_eq!(now.iter().map(|tree| &*tree.name).collect::<Vec<_>>(), ["plain", "renamed"]);
-        assert_eq!(batch.tree_info("renamed").expect("readable").expect("there").values, 965);
+        assert_eq!(batch.tree_info("renamed").expect("readable").expect("exists").values, 965);
     });
     assert_eq!(counts(&info(&engine, "renamed")), (TreeKind::Multi, 3, 965));
     assert_eq!(engine.read().count_values("renamed", b"tree").expect("readable"), 900);
     assert!(engine.read().tree_info("multi").expect("readable").is_none());
 
     commit(&engine, |batch| assert!(batch.drop_tree("renamed").expect("works")));
-    assert_eq!(allocated(&engine), before, "all space is given back");
+    assert_eq!(allocated(&engine), before, "all space is freed");
     // The name is free for a tree of the other kind.
     commit(&engine, |batch| assert!(batch.create_tree("renamed").expect("works")));
     assert_eq!(counts(&info(&engine, "renamed")), (TreeKind::Plain, 0, 0));
 }
 
 #[test]
-fn the_file_shrinks_when_what_is_left_at_its_end_are_trees_of_values() {
+fn compaction_moves_trees_of_values() {
     let engine = engine();
     fill(&engine, "gone", "key", 8_000);
     fill(&engine, "kept", "a", 1_000);
@@ -208,7 +208,7 @@ fn the_file_shrinks_when_what_is_left_at_its_end_are_trees_of_values() {
 }
 
 #[test]
-fn a_record_says_what_was_added_and_removed() {
+fn a_record_lists_added_and_removed_values() {
     let engine = engine();
     fill(&engine, "m", "key", 2);
     let frame = commit(&engine, |batch| {
@@ -228,9 +228,9 @@ fn a_record_says_what_was_added_and_removed() {
     assert_eq!(said, expected);
 }
 
-/// A key that owns more pages than a part may free loses its values in parts, and what each part did is in its record.
+/// A key that owns more pages than one part may free loses its values over several records.
 #[test]
-fn a_tree_is_dropped_in_parts_however_much_is_under_one_key() {
+fn a_tree_with_a_huge_key_is_dropped_in_parts() {
     let engine = engine();
     commit(&engine, |batch| assert!(batch.create_tree("other").expect("works")));
     let before = allocated(&engine);
@@ -253,7 +253,7 @@ fn a_tree_is_dropped_in_parts_however_much_is_under_one_key() {
         assert!((4..=6).contains(&(pages - left)), "{pages} pages, then {left}");
         pages = left;
     }
-    assert_eq!(allocated(&engine), before, "all space is given back");
+    assert_eq!(allocated(&engine), before, "all space is freed");
     assert!(kinds.contains(&OperationKind::RemoveValues) && kinds.contains(&OperationKind::DeleteRange));
     assert_eq!(kinds.last(), Some(&OperationKind::DropTree));
 }
@@ -282,7 +282,7 @@ fn values_between_two_bounds_are_removed() {
     check(&engine);
 }
 
-/// Walking from key to key and deleting, with values added beside.
+/// Deletes keys during a scan, while values are added through the batch.
 #[test]
 fn a_write_cursor_walks_over_keys() {
     let engine = engine();
@@ -290,7 +290,7 @@ fn a_write_cursor_walks_over_keys() {
         fill(&engine, "m", key, 40);
     }
     commit(&engine, |batch| {
-        let mut cursor = batch.cursor_mut("m").expect("there");
+        let mut cursor = batch.cursor_mut("m").expect("exists");
         let mut met = Vec::new();
         while cursor.next().expect("readable") {
             let key = cursor.key().expect("at a key").to_vec();
@@ -307,13 +307,13 @@ fn a_write_cursor_walks_over_keys() {
     check(&engine);
 }
 
-/// A reader goes on seeing the values of its snapshot, whatever form they take later.
+/// A reader sees the values of its snapshot, even after their storage form changes.
 #[test]
 fn a_snapshot_keeps_its_values() {
     let engine = engine();
     fill(&engine, "m", "key", 500);
     let snapshot = engine.read();
-    let tree = snapshot.open_tree("m").expect("readable").expect("there");
+    let tree = snapshot.open_tree("m").expect("readable").expect("exists");
     let mut values = tree.values(b"key").expect("readable");
     assert!(values.seek(&value("key", 250)).expect("readable"));
     commit(&engine, |batch| {

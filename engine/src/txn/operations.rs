@@ -1,11 +1,13 @@
-//! Which operations of a batch have their value in the tree: at most one a key, the last that put it.
+//! The operations that a batch lists in its record.
 //!
-//! Found by a hash of tree and key, which costs no copy of the key. Once a batch deletes a range, they are kept in order
-//! too: so taking out a range costs what lies in it, however long the batch is.
+//! A put does not copy its value: the record refers to the bytes in the changed page. If the same batch changes the key
+//! again, the earlier put must save its value first. [`PutIndex`] finds that put.
 //!
-//! Operations are entered when somebody asks, all that were not until then: a batch that only puts keys above all others
-//! never asks. Until then each of them has its value in the tree under a key of its own, because whoever puts a key that
-//! may be there has asked for it first.
+//! The index hashes tree and key, without copying the key. The first range deletion adds an ordered index, so that the
+//! cost of a range does not grow with the batch.
+//!
+//! Indexing is lazy, so a batch of ordered appends never pays for it. Unindexed puts have distinct keys, because any
+//! put that may replace a key does a lookup first.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,13 +16,13 @@ use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::store::ops::OperationKind;
-use crate::tree::btree::Step;
+use crate::tree::btree::{Step, is_empty_range};
 
-/// An operation of the batch, whose value's place is known when the batch ends.
+/// An operation of the batch. The position of its value in the record is determined when the batch is sealed.
 pub(super) struct Pending {
     pub(super) txn: u32,
     pub(super) kind: OperationKind,
-    /// Its place among the names.
+    /// An index into the batch's name table.
     pub(super) tree: u16,
     pub(super) key: Vec<u8>,
     pub(super) value: PendingValue,
@@ -29,18 +31,18 @@ pub(super) struct Pending {
 pub(super) enum PendingValue {
     None,
     Inline(Vec<u8>),
-    /// In the tree, under the operation's key; where it was put, if that is known.
+    /// The value is in the tree under the operation's key. The step is a hint of its position.
     InTree(Option<Step>),
 }
 
-/// Places of operations in the batch, by tree and key. Trees are named by their place among the batch's names. What is
-/// asked for is handed the operations, which have the keys.
+/// Maps tree and key to the put whose value is in the tree. It stores only positions, so each method takes the list of
+/// operations, which holds the keys.
 #[derive(Default)]
-pub(super) struct InTree {
-    /// The first operations of the batch, so many, are entered.
-    entered: usize,
+pub(super) struct PutIndex {
+    /// The number of leading operations that are indexed.
+    indexed: usize,
     places: HashTable<usize>,
-    /// Only once a range was asked for.
+    /// Built by the first range lookup.
     ordered: Option<BTreeMap<(u16, Vec<u8>), usize>>,
 }
 
@@ -52,10 +54,10 @@ fn hash_of(operation: &Pending) -> u64 {
     hash(operation.tree, &operation.key)
 }
 
-impl InTree {
-    /// Enters what was not yet.
-    fn enter(&mut self, operations: &[Pending]) {
-        let first = std::mem::replace(&mut self.entered, operations.len());
+impl PutIndex {
+    /// Indexes the operations that were added since the last lookup.
+    fn catch_up(&mut self, operations: &[Pending]) {
+        let first = std::mem::replace(&mut self.indexed, operations.len());
         for place in first..operations.len() {
             if matches!(operations[place].value, PendingValue::InTree(_)) {
                 self.insert(operations, place);
@@ -81,30 +83,30 @@ impl InTree {
         Some(place)
     }
 
-    /// Takes out the operation of a key.
+    /// Removes and returns the put of a key.
     pub(super) fn take(&mut self, operations: &[Pending], tree: u16, key: &[u8]) -> Option<usize> {
-        self.enter(operations);
+        self.catch_up(operations);
         self.remove(operations, tree, key)
     }
 
     /// Forgets all operations but the first `length`.
     pub(super) fn truncate(&mut self, operations: &[Pending], length: usize) {
-        for undone in operations.get(length..self.entered).unwrap_or_default() {
+        for undone in operations.get(length..self.indexed).unwrap_or_default() {
             if matches!(undone.value, PendingValue::InTree(_)) {
                 self.remove(operations, undone.tree, &undone.key);
             }
         }
-        self.entered = self.entered.min(length);
+        self.indexed = self.indexed.min(length);
     }
 
-    /// The operation at `place`, which was taken out, has its value in the tree again.
+    /// Undoes the removal of the put at `place`.
     pub(super) fn put_back(&mut self, operations: &[Pending], place: usize) {
-        if place < self.entered {
+        if place < self.indexed {
             self.insert(operations, place);
         }
     }
 
-    /// Takes out the operations of a range, in the order of their keys.
+    /// Removes and returns the puts of a range, in key order.
     pub(super) fn take_range(
         &mut self,
         operations: &[Pending],
@@ -112,8 +114,8 @@ impl InTree {
         start: Bound<&[u8]>,
         end: Bound<&[u8]>,
     ) -> Vec<usize> {
-        self.enter(operations);
-        if is_backwards(start, end) || self.places.is_empty() {
+        self.catch_up(operations);
+        if is_empty_range(start, end) || self.places.is_empty() {
             return Vec::new();
         }
         let ordered = self.ordered.get_or_insert_with(|| {
@@ -121,32 +123,21 @@ impl InTree {
             self.places.iter().map(|place| (key_of(place), *place)).collect()
         });
         let from = match start {
-            Bound::Included(key) => Bound::Included((tree, key.to_vec())),
-            Bound::Excluded(key) => Bound::Excluded((tree, key.to_vec())),
             Bound::Unbounded => Bound::Included((tree, Vec::new())),
+            bound => bound.map(|key| (tree, key.to_vec())),
         };
         let to = match end {
-            Bound::Included(key) => Bound::Included((tree, key.to_vec())),
-            Bound::Excluded(key) => Bound::Excluded((tree, key.to_vec())),
-            // No batch has a tree in the last place: see `MAX_NAMES`.
+            // This cannot overflow: see `MAX_NAMES`.
             Bound::Unbounded => Bound::Excluded((tree + 1, Vec::new())),
+            bound => bound.map(|key| (tree, key.to_vec())),
         };
         let inside: Vec<(u16, Vec<u8>)> = ordered.range((from, to)).map(|(key, _)| key.clone()).collect();
         let taken = inside.iter().map(|key| ordered.remove(key).expect("just found")).collect::<Vec<_>>();
         for place in &taken {
             let entry = self.places.find_entry(hash_of(&operations[*place]), |other| other == place);
-            entry.expect("what is ordered is here too").remove();
+            entry.expect("both indexes have the same entries").remove();
         }
         taken
-    }
-}
-
-/// Whether no key can lie between the bounds.
-fn is_backwards(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
-    match (start, end) {
-        (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
-        (Bound::Included(start), Bound::Included(end)) => start > end,
-        (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => start >= end,
     }
 }
 
@@ -159,12 +150,12 @@ mod tests {
     }
 
     #[test]
-    fn a_range_takes_out_what_lies_in_it() {
+    fn take_range_removes_only_the_range() {
         let (tree, other) = (3, 4);
         let (a, b, c) = (&b"a"[..], &b"b"[..], &b"c"[..]);
         let operations: Vec<Pending> = [a, c, b].iter().flat_map(|key| [put(tree, key), put(other, key)]).collect();
         let filled = |ordered: bool| {
-            let mut places = InTree::default();
+            let mut places = PutIndex::default();
             if ordered {
                 places.take_range(&operations[..2], 9, Bound::Unbounded, Bound::Unbounded);
             }
@@ -193,20 +184,20 @@ mod tests {
         }
     }
     #[test]
-    fn what_is_undone_is_forgotten_entered_or_not() {
+    fn truncate_forgets_indexed_and_unindexed_puts() {
         let operations: Vec<Pending> = [b"a", b"b", b"c", b"d"].iter().map(|key| put(1, *key)).collect();
-        for entered in 0..=operations.len() {
+        for indexed in 0..=operations.len() {
             for length in 0..=operations.len() {
-                let mut places = InTree::default();
-                assert_eq!(places.take(&operations[..entered], 1, b"z"), None);
-                let taken = (entered > 0).then(|| places.take(&operations[..entered], 1, b"a")).flatten();
-                assert_eq!(taken, (entered > 0).then_some(0));
+                let mut places = PutIndex::default();
+                assert_eq!(places.take(&operations[..indexed], 1, b"z"), None);
+                let taken = (indexed > 0).then(|| places.take(&operations[..indexed], 1, b"a")).flatten();
+                assert_eq!(taken, (indexed > 0).then_some(0));
                 places.truncate(&operations, length);
                 if taken.is_some() && length > 0 {
                     places.put_back(&operations, 0);
                 }
                 let rest = places.take_range(&operations[..length], 1, Bound::Unbounded, Bound::Unbounded);
-                assert_eq!(rest, (0..length).collect::<Vec<_>>(), "{entered} entered, {length} left");
+                assert_eq!(rest, (0..length).collect::<Vec<_>>(), "{indexed} indexed, {length} left");
             }
         }
     }

@@ -1,11 +1,8 @@
-//! The pages of an open batch: private copies of what it changed, on top of the newest staged state.
+//! The pages of an open batch: private copies of the changed pages, on top of the newest staged state.
 //!
-//! What a batch holds in memory is bounded while it runs, not when it ends: a transaction of small operations may touch
-//! any number of pages, and each page that it touches is copied whole. So each copy asks for room, in the middle of an
-//! operation if need be, and the transaction that gets none is rolled back by whoever runs it. Pages that are freed are
-//! not copied, but each becomes a version on every node when the record is applied: they have a bound of their own.
-//!
-//! The pages that a batch freed, as runs: a record lists runs, and a large tree is few of them.
+//! A transaction of small operations may touch any number of pages, and each is copied in full. The memory limit is
+//! therefore checked before every copy, even in the middle of an operation. The caller rolls back a transaction that
+//! exceeds it. Freed pages are not copied, but each becomes a page version on every node, so they have their own limit.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;
@@ -20,7 +17,7 @@ use crate::tree::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy}
 use crate::tree::page::{PAGE_BYTES, Page};
 use crate::tree::raw;
 
-/// The most pages that a batch may free: 32 GiB, and a few hundred megabytes of versions on each node.
+/// The maximum number of pages that a batch may free: 32 GiB, whose versions take a few hundred megabytes on each node.
 pub const MAX_FREED_PAGES: u64 = 4 << 20;
 
 /// A page that the batch changed.
@@ -29,41 +26,42 @@ pub(super) struct Dirty {
     pub(super) page: Arc<Page>,
     /// Allocated in this batch: its record carries a full image.
     pub(super) fresh: bool,
-    /// Allocated before this batch too: freed and taken again.
-    pub(super) reborn: bool,
-    /// What it was copied from, unless that is in the data file.
+    /// The page was in use before this batch, which freed it and allocated it again.
+    pub(super) reallocated: bool,
+    /// The original page, unless that is in the data file.
     base: Option<Arc<Page>>,
-    /// The era that last saved it for undo.
+    /// The undo epoch in which the page was last saved.
     saved_in: u64,
 }
 
-/// What to put back when a batch goes back to a mark.
+/// An entry of the undo log.
 enum Undo {
+    /// The previous state of a page; `None` if it was clean.
     Page(PageNumber, Option<Dirty>),
-    /// So many pages from the first on.
+    /// A run was freed: first page and count.
     Freed(PageNumber, u32),
+    /// A freed page was allocated again.
     Unfreed(PageNumber),
 }
 
-/// The copies, without the allocator, which works on them.
+/// The page copies. They are separate from the allocator, which borrows them to change the bitmaps.
 pub(super) struct Copies {
     pub(super) store: Arc<Store>,
     pub(super) snapshot: TxnId,
     pub(super) dirty: HashMap<PageNumber, Dirty, BuildHasherDefault<PageHasher>>,
     /// Pages allocated before the batch and free now.
     pub(super) freed: FreedPages,
-    /// Whether any page was freed, be it one of the batch, or one that is in use again: what was where before that means
-    /// nothing.
+    /// Whether the batch ever freed a page. If so, the position hints of its puts are unreliable.
     pub(super) has_freed: bool,
     undo: Vec<Undo>,
-    /// How many pages `undo` holds.
+    /// The number of page copies in `undo`.
     saved: usize,
-    /// Where in `undo` the last mark is. What was noted before it stays as it is.
+    /// The length of `undo` at the last mark. Earlier entries must not change.
     marked: usize,
-    /// Counts marks, and returns to them: what was saved before the last one must be saved again. `None` without a mark:
-    /// nothing is saved.
-    era: Option<u64>,
-    eras: u64,
+    /// Advances with each mark and each rollback; a page is saved once per epoch. `None` without a mark, when nothing
+    /// is saved.
+    undo_epoch: Option<u64>,
+    last_epoch: u64,
 }
 
 /// The pages of an open batch. See [`super::Batch`].
@@ -73,12 +71,11 @@ pub struct BatchPages {
     pub(super) page_count: u32,
     pub(super) base_page_count: u32,
     pub(super) mutations: u64,
-    split_policy: SplitPolicy,
-    /// The most that copies of pages may take, in bytes.
+    /// The memory limit for page copies, in bytes.
     memory_limit: usize,
 }
 
-/// A state of the pages that the batch can go back to.
+/// A state of the pages that a rollback can restore.
 pub(super) struct PagesMark {
     undo: usize,
     allocator: Allocator,
@@ -86,7 +83,7 @@ pub(super) struct PagesMark {
 }
 
 impl Copies {
-    /// The page as the state has it that the batch builds on.
+    /// The page in the state that the batch builds on.
     pub(super) fn base(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         self.store.page_at(number, self.snapshot)
     }
@@ -96,7 +93,7 @@ impl Copies {
         self.store.checksum_at(number, self.snapshot)
     }
 
-    /// What a dirty page was copied from.
+    /// The original of a dirty page.
     pub(super) fn base_of_dirty(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         match self.dirty.get(&number).and_then(|dirty| dirty.base.as_deref()) {
             Some(page) => Ok(PageRef::Mapped(page)),
@@ -104,25 +101,25 @@ impl Copies {
         }
     }
 
-    /// Says that a dirty page and what it was copied from will be read soon: by then, the caches have seen much else.
-    pub(super) fn read_soon(&self, number: PageNumber) {
+    /// Prefetches a dirty page and its original. By the time a batch is sealed, they have left the CPU cache.
+    pub(super) fn prefetch(&self, number: PageNumber) {
         let Some(dirty) = self.dirty.get(&number) else { return };
-        raw::read_all_soon(&dirty.page);
+        raw::prefetch_page(&dirty.page);
         let base = dirty.base.as_deref().or_else(|| self.store.page_at_hand(number));
         if let Some(base) = base.filter(|_| !dirty.fresh) {
-            raw::read_all_soon(base);
+            raw::prefetch_page(base);
         }
     }
 
-    /// Keeps what a page was, once an era.
+    /// Saves the current state of a page in the undo log, once per epoch.
     fn save(&mut self, number: PageNumber) {
-        let Some(era) = self.era else { return };
+        let Some(undo_epoch) = self.undo_epoch else { return };
         match self.dirty.get_mut(&number) {
-            Some(dirty) if dirty.saved_in == era => {}
+            Some(dirty) if dirty.saved_in == undo_epoch => {}
             Some(dirty) => {
                 self.undo.push(Undo::Page(number, Some(dirty.clone())));
                 self.saved += 1;
-                dirty.saved_in = era;
+                dirty.saved_in = undo_epoch;
             }
             None => self.undo.push(Undo::Page(number, None)),
         }
@@ -130,40 +127,40 @@ impl Copies {
 
     fn insert_fresh(&mut self, number: PageNumber) {
         self.save(number);
-        let reborn = self.freed.remove(number);
-        if reborn && self.era.is_some() {
+        let reallocated = self.freed.remove(number);
+        if reallocated && self.undo_epoch.is_some() {
             self.undo.push(Undo::Unfreed(number));
         }
         let page = Page::shared_zeroed();
-        self.dirty.insert(number, Dirty { page, fresh: true, reborn, base: None, saved_in: self.eras });
+        self.dirty.insert(number, Dirty { page, fresh: true, reallocated, base: None, saved_in: self.last_epoch });
     }
 
-    /// The page, to be written whole: zeros, but for the checksum of what it was, which a copy keeps until it is sealed.
+    /// Replaces a page with zeros. The old checksum stays, because sealing needs it to update the digest.
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         self.save(number);
-        let (checksum, fresh, reborn, base) = match self.dirty.get(&number) {
-            Some(dirty) => (dirty.page.checksum(), dirty.fresh, dirty.reborn, dirty.base.clone()),
+        let (checksum, fresh, reallocated, base) = match self.dirty.get(&number) {
+            Some(dirty) => (dirty.page.checksum(), dirty.fresh, dirty.reallocated, dirty.base.clone()),
             None => (self.base(number)?.checksum(), false, false, None),
         };
         let mut page = Page::shared_zeroed();
         let bytes = Arc::get_mut(&mut page).expect("a new page is not shared").bytes_mut();
         bytes[..8].copy_from_slice(&checksum.to_le_bytes());
-        self.dirty.insert(number, Dirty { page, fresh, reborn, base, saved_in: self.eras });
-        let dirty = self.dirty.get_mut(&number).expect("just put there");
+        self.dirty.insert(number, Dirty { page, fresh, reallocated, base, saved_in: self.last_epoch });
+        let dirty = self.dirty.get_mut(&number).expect("just inserted");
         Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
     }
 
     fn remove(&mut self, number: PageNumber) {
         self.has_freed = true;
-        let was_there = if self.dirty.contains_key(&number) {
+        let was_in_base = if self.dirty.contains_key(&number) {
             self.save(number);
-            self.dirty.remove(&number).is_some_and(|dirty| !dirty.fresh || dirty.reborn)
+            self.dirty.remove(&number).is_some_and(|dirty| !dirty.fresh || dirty.reallocated)
         } else {
             true
         };
-        if was_there {
+        if was_in_base {
             assert!(self.freed.insert(number), "page {number} is freed twice");
-            if self.era.is_some() {
+            if self.undo_epoch.is_some() {
                 match self.undo[self.marked..].last_mut() {
                     Some(Undo::Freed(first, count)) if first.0 + *count == number.0 => *count += 1,
                     _ => self.undo.push(Undo::Freed(number, 1)),
@@ -172,21 +169,18 @@ impl Copies {
         }
     }
 
-    /// Whether changing the page makes another copy of it.
-    fn is_copied_for(&self, number: PageNumber) -> bool {
-        self.dirty.get(&number).is_none_or(|dirty| self.era.is_some_and(|era| dirty.saved_in != era))
+    /// Whether writing to the page needs a new copy.
+    fn needs_copy(&self, number: PageNumber) -> bool {
+        self.dirty
+            .get(&number)
+            .is_none_or(|dirty| self.undo_epoch.is_some_and(|undo_epoch| dirty.saved_in != undo_epoch))
     }
 
-    /// From here on, changes are noted behind the first `marked` of those noted so far.
-    fn begin_era(&mut self, marked: usize) {
-        self.eras += 1;
-        self.era = Some(self.eras);
+    /// Starts an epoch at position `marked` of the undo log.
+    fn begin_epoch(&mut self, marked: usize) {
+        self.last_epoch += 1;
+        self.undo_epoch = Some(self.last_epoch);
         self.marked = marked;
-    }
-
-    fn forget_marks(&mut self) {
-        self.undo.clear();
-        (self.saved, self.marked, self.era) = (0, 0, None);
     }
 
     fn roll_back_to(&mut self, mark: usize) {
@@ -202,10 +196,10 @@ impl Copies {
                         assert!(self.freed.remove(PageNumber(number)), "page {number} was freed");
                     }
                 }
-                Undo::Unfreed(number) => assert!(self.freed.insert(number), "page {number} was taken again"),
+                Undo::Unfreed(number) => assert!(self.freed.insert(number), "page {number} was reallocated"),
             }
         }
-        self.begin_era(mark);
+        self.begin_epoch(mark);
     }
 }
 
@@ -230,23 +224,23 @@ impl BitmapPages for Copies {
                 PageRef::Version(base) => (base.clone(), Some(base)),
                 PageRef::Mapped(page) => (Arc::new(page.clone()), None),
             };
-            self.dirty.insert(number, Dirty { page, fresh: false, reborn: false, base, saved_in: self.eras });
+            self.dirty
+                .insert(number, Dirty { page, fresh: false, reallocated: false, base, saved_in: self.last_epoch });
         }
-        let dirty = self.dirty.get_mut(&number).expect("just put there");
-        // Copies what is shared.
+        let dirty = self.dirty.get_mut(&number).expect("just inserted");
+        // Copies the page if a version or the undo log shares it.
         Ok(Arc::make_mut(&mut dirty.page))
     }
 
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         self.insert_fresh(number);
-        let dirty = self.dirty.get_mut(&number).expect("just put there");
+        let dirty = self.dirty.get_mut(&number).expect("just inserted");
         Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
     }
 }
 
 impl BatchPages {
     pub(super) fn new(store: Arc<Store>, snapshot: TxnId, allocator: Allocator, page_count: u32) -> Self {
-        let split_policy = store.limits.split_policy;
         let copies = Copies {
             store,
             snapshot,
@@ -256,36 +250,28 @@ impl BatchPages {
             undo: Vec::new(),
             saved: 0,
             marked: 0,
-            era: None,
-            eras: 0,
+            undo_epoch: None,
+            last_epoch: 0,
         };
-        Self {
-            copies,
-            allocator,
-            page_count,
-            base_page_count: page_count,
-            mutations: 0,
-            split_policy,
-            memory_limit: usize::MAX,
-        }
+        Self { copies, allocator, page_count, base_page_count: page_count, mutations: 0, memory_limit: usize::MAX }
     }
 
-    /// Sets the most that copies of pages may take, in bytes.
+    /// Sets the memory limit for page copies.
     pub(super) fn limit_memory(&mut self, bytes: usize) {
         self.memory_limit = bytes;
     }
 
-    /// What the copies of pages take, those kept to go back to marks among them, in bytes.
+    /// The memory that page copies use, including those in the undo log.
     pub(super) fn memory_bytes(&self) -> usize {
         (self.copies.dirty.len() + self.copies.saved) * PAGE_BYTES
     }
 
-    /// How many pages of the file hold something.
+    /// The number of allocated pages in the file.
     pub(super) fn in_use(&self) -> u64 {
         u64::from(self.page_count) - u64::from(self.allocator.free_pages())
     }
 
-    /// Whether so many pages more may be freed.
+    /// Fails if freeing `pages` more pages would exceed the limit.
     pub(super) fn may_free(&self, pages: u64) -> Result<(), ReadError> {
         if self.copies.freed.pages().saturating_add(pages) > MAX_FREED_PAGES {
             return Err(ReadError::NoRoom(format!("it frees more than {MAX_FREED_PAGES} pages")));
@@ -293,38 +279,35 @@ impl BatchPages {
         Ok(())
     }
 
-    fn need_room(&self, pages: usize) -> Result<(), ReadError> {
-        let bytes = self.memory_bytes() + pages * PAGE_BYTES;
-        if bytes > self.memory_limit {
-            return Err(ReadError::NoRoom(format!(
-                "it changes more than {} pages, {} bytes",
-                self.memory_limit / PAGE_BYTES,
-                self.memory_limit
-            )));
+    fn check_memory(&self, pages: usize) -> Result<(), ReadError> {
+        let limit = self.memory_limit;
+        if self.memory_bytes() + pages * PAGE_BYTES > limit {
+            return Err(ReadError::NoRoom(format!("it changes more than {} pages, {limit} bytes", limit / PAGE_BYTES)));
         }
         Ok(())
     }
 
-    /// Marks the state that the pages have now. Once a batch has gone back to a mark, those made behind it mean nothing.
+    /// Marks the current state. A rollback to a mark invalidates all later marks.
     pub(super) fn mark(&mut self) -> PagesMark {
         let undo = self.copies.undo.len();
-        self.copies.begin_era(undo);
+        self.copies.begin_epoch(undo);
         PagesMark { undo, allocator: self.allocator.clone(), page_count: self.page_count }
     }
 
-    /// Drops the changes since the mark, which stays.
+    /// Undoes the changes since the mark, which stays valid.
     pub(super) fn roll_back_to(&mut self, mark: &PagesMark) {
         self.copies.roll_back_to(mark.undo);
         self.allocator = mark.allocator.clone();
         self.page_count = mark.page_count;
     }
 
-    /// Keeps the changes; there are no marks any more.
+    /// Keeps all changes and discards the undo log.
     pub(super) fn forget_marks(&mut self) {
-        self.copies.forget_marks();
+        self.copies.undo.clear();
+        (self.copies.saved, self.copies.marked, self.copies.undo_epoch) = (0, 0, None);
     }
 
-    /// Cuts the free tail of the file. A last group that is empty goes with its bitmap, which so becomes free too.
+    /// Truncates the free tail of the file, and frees the bitmaps of the groups that disappear.
     pub(super) fn trim_tail(&mut self) -> Result<(), ReadError> {
         let before = self.page_count;
         self.allocator.trim_tail(&mut self.copies, &mut self.page_count)?;
@@ -349,8 +332,8 @@ impl PageSource for BatchPages {
 
 impl PageStore for BatchPages {
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
-        if self.copies.is_copied_for(number) {
-            self.need_room(1)?;
+        if self.copies.needs_copy(number) {
+            self.check_memory(1)?;
             return BitmapPages::page_mut(&mut self.copies, number);
         }
         let dirty = self.copies.dirty.get_mut(&number).expect("copied for this transaction");
@@ -358,14 +341,14 @@ impl PageStore for BatchPages {
     }
 
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
-        if self.copies.is_copied_for(number) {
-            self.need_room(1)?;
+        if self.copies.needs_copy(number) {
+            self.check_memory(1)?;
         }
         self.copies.overwrite(number)
     }
 
     fn allocate(&mut self, count: u32) -> Result<PageNumber, ReadError> {
-        self.need_room(count as usize)?;
+        self.check_memory(count as usize)?;
         let first = self.allocator.allocate(&mut self.copies, &mut self.page_count, count)?;
         for number in first.0..first.0 + count {
             self.copies.insert_fresh(PageNumber(number));
@@ -383,7 +366,7 @@ impl PageStore for BatchPages {
     }
 
     fn split_policy(&self) -> SplitPolicy {
-        self.split_policy
+        self.copies.store.limits.split_policy
     }
 
     fn note_mutation(&mut self) {
@@ -391,21 +374,19 @@ impl PageStore for BatchPages {
     }
 }
 
-/// A set of pages. No two runs touch.
+/// The pages that a batch freed, as maximal runs. A record lists runs, and even a large tree has few of them.
 #[derive(Default)]
 pub(super) struct FreedPages {
-    /// First page to the page behind the last.
+    /// Maps the first page of a run to its exclusive end.
     runs: BTreeMap<u32, u32>,
     pages: u64,
 }
 
 impl FreedPages {
-    /// How many pages there are.
     pub(super) fn pages(&self) -> u64 {
         self.pages
     }
 
-    /// How many runs they make.
     pub(super) fn run_count(&self) -> usize {
         self.runs.len()
     }
@@ -425,7 +406,7 @@ impl FreedPages {
         self.runs.range(..=number).next_back().map(|(first, end)| (*first, *end)).filter(|(_, end)| number < *end)
     }
 
-    /// Adds a page; `false` if it was there.
+    /// Adds a page. Returns `false` if it was already in the set.
     pub(super) fn insert(&mut self, number: PageNumber) -> bool {
         let PageNumber(number) = number;
         if self.run_of(number).is_some() {
@@ -438,7 +419,7 @@ impl FreedPages {
         true
     }
 
-    /// Takes a page out; `false` if it was not there.
+    /// Removes a page. Returns `false` if it was not in the set.
     pub(super) fn remove(&mut self, number: PageNumber) -> bool {
         let PageNumber(number) = number;
         let Some((first, end)) = self.run_of(number) else { return false };

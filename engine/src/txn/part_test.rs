@@ -14,19 +14,19 @@ use crate::engine::rig_test::{append, check, commit, contents, create};
 use crate::journal::frame::Frame;
 use crate::store::record::Record;
 
-type Map = BTreeMap<Vec<u8>, Vec<u8>>;
+type PartModel = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn key(random: &mut SmallRng) -> Vec<u8> {
     format!("{:05}", random.random_range(0..1000)).into_bytes()
 }
 
-/// Most are short, some take pages of their own.
+/// Most values are short; some need overflow pages.
 fn value(random: &mut SmallRng) -> Vec<u8> {
     let length = [random.random_range(0..60), 3000, 9000, 60_000][random.random_range(0..40_usize).saturating_sub(36)];
     vec![random.random(); length]
 }
 
-fn put_some(engine: &Engine, map: &mut Map, random: &mut SmallRng, count: usize) -> Option<Frame> {
+fn put_some(engine: &Engine, map: &mut PartModel, random: &mut SmallRng, count: usize) -> Option<Frame> {
     commit(engine, |txn| {
         txn.create_tree("t").expect("works");
         for _ in 0..count {
@@ -44,12 +44,12 @@ fn follow(follower: &Engine, frame: Option<Frame>) {
 }
 
 #[test]
-fn parts_take_out_a_range_while_others_write() {
+fn a_range_is_deleted_in_parts_between_other_writes() {
     for seed in 0..6 {
         let mut random = SmallRng::seed_from_u64(seed);
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
         let (engine, follower) = (create(&disk, Path::new("/n1"), 1), create(&disk, Path::new("/n2"), 2));
-        let mut map = Map::new();
+        let mut map = PartModel::new();
         for _ in 0..4 {
             follow(&follower, put_some(&engine, &mut map, &mut random, 100));
         }
@@ -82,7 +82,7 @@ fn parts_take_out_a_range_while_others_write() {
 }
 
 #[test]
-fn a_part_is_bounded_by_what_its_keys_own() {
+fn a_part_is_bounded_by_the_pages_of_its_keys() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let engine = create(&disk, Path::new("/n1"), 1);
     for first in [0_u8, 5] {
@@ -102,9 +102,9 @@ fn a_part_is_bounded_by_what_its_keys_own() {
     assert!((20..30).contains(&touched), "{touched}");
 }
 
-/// The pages of long values are most of what a large delete frees.
+/// A large deletion frees mostly overflow pages.
 #[test]
-fn to_free_a_page_nobody_reads_it_that_this_process_has_written() {
+fn freeing_a_page_written_by_this_process_needs_no_read() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let engine = create(&disk, Path::new("/n1"), 1);
@@ -113,13 +113,13 @@ fn to_free_a_page_nobody_reads_it_that_this_process_has_written() {
         txn.put("t", b"k", &[7; 80_000]).expect("fits");
     });
     let (store, applied) = (engine.core.store(), engine.applied().txn_id);
-    let sums = || {
+    let checksums = || {
         (2..10)
             .map(|page| store.checksum_at(calamus_disk::ids::PageNumber(page), applied))
             .collect::<Result<Vec<_>, _>>()
     };
-    let before = sums().expect("in memory");
+    let before = checksums().expect("in memory");
     engine.checkpoint().expect("works");
     sim.plan(Trouble::new(Fault::FailRead).of("data"));
-    assert_eq!(sums().expect("nothing is read"), before);
+    assert_eq!(checksums().expect("nothing is read"), before);
 }

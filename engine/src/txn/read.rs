@@ -1,6 +1,6 @@
-//! Reading a snapshot.
+//! Reading: snapshots, and the [`Tree`] view that snapshots and batches share.
 
-use std::ops::Bound;
+use std::ops::{Bound, Deref, RangeBounds};
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
@@ -12,13 +12,142 @@ use crate::store::View;
 use crate::store::current::ReadersStore;
 use crate::store::versions::Registration;
 use crate::tree::btree::multi::{self, Keys, ValuesCursor};
-use crate::tree::btree::{self, Cursor, Entry, PageRef, PageSource, Range, ReadError, TreeState};
+use crate::tree::btree::{self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, TreeKind, TreeState};
 use crate::tree::page::Page;
 
-/// A snapshot of the applied state. Never blocks a writer, and is never blocked by one. Threads may share it; a clone is
-/// another reader of the same snapshot.
+/// One tree of a snapshot or a transaction. The name is looked up once, when the view is created.
+pub struct Tree<'a, S: PageSource = ReadTxn> {
+    source: &'a S,
+    pub(super) state: TreeState,
+}
+
+impl<S: PageSource> Copy for Tree<'_, S> {}
+
+impl<S: PageSource> Clone for Tree<'_, S> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<'a, S: PageSource> Tree<'a, S> {
+    /// The entry of a key in a plain tree.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry<'a>>, ReadError> {
+        btree::get(self.source, &self.state, key.as_ref())
+    }
+
+    /// Iterates over all entries of a plain tree.
+    pub fn iter(&self) -> Result<Entries<'a, S>, ReadError> {
+        self.range::<&[u8]>(..)
+    }
+
+    /// Iterates over a key range of a plain tree. The range is empty if its bounds are reversed.
+    ///
+    /// Bounds are strings, slices or owned bytes: `"a".."n"`, `&key[..]..`, `..=7_u64.to_be_bytes()`.
+    pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Result<Entries<'a, S>, ReadError> {
+        self.state.kind.require(TreeKind::Plain)?;
+        let (start, end) = byte_bounds(&range);
+        Ok(Entries::new(self.source, self.state, start, end))
+    }
+
+    /// Iterates over the entries of a plain tree whose keys start with `prefix`.
+    pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Entries<'a, S>, ReadError> {
+        self.range((Bound::Included(prefix.as_ref().to_vec()), btree::prefix_end(prefix.as_ref())))
+    }
+
+    /// Counts the keys in a range. Only the entries at the two ends are read.
+    pub fn count_range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Result<u64, ReadError> {
+        let (start, end) = byte_bounds(&range);
+        btree::count_range(self.source, &self.state, start, end)
+    }
+
+    /// A cursor over a plain tree. Unlike an iterator, it can seek and change direction.
+    #[must_use]
+    pub fn cursor(&self) -> Cursor<'a, S> {
+        Cursor::new(self.source, self.state)
+    }
+
+    /// A cursor over the keys of a tree of either kind.
+    #[must_use]
+    pub fn keys(&self) -> Keys<'a, S> {
+        Keys::new(self.source, self.state)
+    }
+
+    /// A cursor over the values of a key in a multi-value tree.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let directory = tempfile::tempdir()?;
+    /// # let database = calamus_engine::Database::open(directory.path())?;
+    /// # database.transact(|txn| {
+    /// #     txn.create_multi_tree("seen at")?;
+    /// #     ["brook", "lake", "reeds"].iter().try_for_each(|place| txn.add("seen at", "heron", place).map(drop))
+    /// # })?;
+    /// let snapshot = database.snapshot();
+    /// let mut places = snapshot.tree("seen at")?.values("heron")?;
+    /// let mut found = places.seek(b"l")?;
+    /// while found {
+    ///     println!("{}", String::from_utf8_lossy(places.value()));
+    ///     found = places.next()?;
+    /// }
+    /// assert!(places.previous()?);
+    /// assert_eq!(places.value(), b"reeds");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn values(&self, key: impl AsRef<[u8]>) -> Result<ValuesCursor<'a, S>, ReadError> {
+        ValuesCursor::new(self.source, &self.state, key.as_ref())
+    }
+
+    /// Whether a key of a multi-value tree has this value.
+    pub fn contains(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<bool, ReadError> {
+        multi::contains(self.source, &self.state, key.as_ref(), value.as_ref())
+    }
+
+    /// Counts the values of a key in a multi-value tree, without reading them.
+    pub fn count_values(&self, key: impl AsRef<[u8]>) -> Result<u64, ReadError> {
+        multi::count_values(self.source, &self.state, key.as_ref())
+    }
+}
+
+pub(crate) fn byte_bounds<'k, K: AsRef<[u8]> + 'k>(
+    range: &'k impl RangeBounds<K>,
+) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
+    (range.start_bound().map(K::as_ref), range.end_bound().map(K::as_ref))
+}
+
+/// A consistent, read-only view of the database: a [`ReadTxn`] that hands out [`Tree`]s.
+#[derive(Clone)]
+pub struct Snapshot(ReadTxn);
+
+impl Snapshot {
+    /// Opens a tree for reading.
+    ///
+    /// # Errors
+    /// [`BatchError::NoSuchTree`], or [`BatchError::Read`].
+    pub fn tree(&self, name: &str) -> Result<Tree<'_>, BatchError> {
+        self.0.find_tree(name)?.ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))
+    }
+}
+
+impl From<ReadTxn> for Snapshot {
+    fn from(reader: ReadTxn) -> Self {
+        Self(reader)
+    }
+}
+
+impl Deref for Snapshot {
+    type Target = ReadTxn;
+
+    fn deref(&self) -> &ReadTxn {
+        &self.0
+    }
+}
+
+/// A reader of the applied state. It never blocks a writer, and no writer blocks it. Threads may share it, and a
+/// clone reads the same snapshot.
 ///
-/// When page versions exceed their bound, the oldest reader is expired: its next access says [`ReadError::Expired`].
+/// When page versions exceed their memory limit, the oldest reader expires. Its reads then return
+/// [`ReadError::Expired`].
 pub struct ReadTxn {
     // Dropped before the store, which may be the last user of its files.
     registration: Registration<View>,
@@ -38,20 +167,20 @@ impl ReadTxn {
         Self { registration: store.readers.open(), store }
     }
 
-    /// The newest transaction that the snapshot shows.
+    /// The newest transaction in the snapshot.
     #[must_use]
     pub fn txn_id(&self) -> TxnId {
         self.registration.txn_id()
     }
 
-    /// Whether this reader was expired: every access says so. Whoever holds one without accessing it asks now and then, and
-    /// drops it.
+    /// Whether the reader has expired. The owner of an idle reader should check this periodically, and drop an expired
+    /// reader.
     #[must_use]
     pub fn is_expired(&self) -> bool {
         self.registration.is_expired()
     }
 
-    /// The state that the snapshot shows.
+    /// The state of the snapshot.
     #[doc(hidden)]
     #[must_use]
     pub fn view(&self) -> &View {
@@ -64,17 +193,16 @@ impl ReadTxn {
         trees::find(self, &self.view().superblock.trees, name)
     }
 
-    /// A tree, found once for many reads; `None` if there is none of this name.
+    fn find_tree(&self, name: &str) -> Result<Option<Tree<'_>>, ReadError> {
+        Ok(self.tree(name)?.map(|state| Tree { source: self, state }))
+    }
+
+    /// Looks a tree up once for many reads. Returns `None` if it does not exist.
     pub fn open_tree(&self, name: &str) -> Result<Option<TreeView<'_>>, ReadError> {
-        Ok(self.tree(name)?.map(|state| TreeView { snapshot: self, state }))
+        Ok(self.find_tree(name)?.map(TreeView))
     }
 
-    /// What there is to know of a tree without reading it; `None` if there is none of this name.
-    pub fn tree_info(&self, name: &str) -> Result<Option<TreeInfo>, ReadError> {
-        Ok(self.tree(name)?.map(|state| TreeInfo::new(name.to_owned(), &state)))
-    }
-
-    /// What there is to know of all trees, by name.
+    /// All trees, sorted by name.
     pub fn list_trees(&self) -> Result<Vec<TreeInfo>, ReadError> {
         Ok(self.trees()?.into_iter().map(|(name, state)| TreeInfo::new(name, &state)).collect())
     }
@@ -85,37 +213,8 @@ impl ReadTxn {
         trees::list(self, &self.view().superblock.trees)
     }
 
-    /// The entry of a key; `None` also if there is no such tree. Whoever reads many keys of a tree finds the tree once, by
-    /// [`Self::open_tree`].
-    pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
-        match self.tree(tree)? {
-            Some(state) => btree::get(self, &state, key),
-            None => Ok(None),
-        }
-    }
-
-    /// A cursor over a tree; `None` if there is none of this name.
-    pub fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, Self>>, ReadError> {
-        Ok(self.tree(tree)?.map(|state| Cursor::new(self, state)))
-    }
-
-    /// The entries of a tree between two bounds; `None` if there is no tree of this name.
-    pub fn range(
-        &self,
-        tree: &str,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-    ) -> Result<Option<Range<'_, Self>>, ReadError> {
-        Ok(self.tree(tree)?.map(|state| Range::new(self, state, start, end)))
-    }
-
-    /// The entries of a tree whose keys begin with `prefix`; `None` if there is no tree of this name.
-    pub fn prefix(&self, tree: &str, prefix: &[u8]) -> Result<Option<Range<'_, Self>>, ReadError> {
-        Ok(self.tree(tree)?.map(|state| Range::with_prefix(self, state, prefix)))
-    }
-
-    /// Reads the first part of a range for a batch that will delete it: its leaves, and with `values` what must be known of the
-    /// pages of long values. Returns how many pages the part has, and where the next one begins.
+    /// Warms the cache for a batch that will delete the first part of a range. Reads its leaves, and with `values` also
+    /// the checksums of its overflow pages. Returns the page count of the part, and the start of the next part.
     #[doc(hidden)]
     pub fn read_part_ahead(
         &self,
@@ -137,59 +236,17 @@ impl ReadTxn {
         Ok((part.pages, part.next))
     }
 
-    /// How many entries of a tree lie between two bounds, without a look at all of them; `None` if there is no tree of
-    /// this name.
+    /// Counts the entries between two bounds, without reading them all. Returns `None` if the tree does not exist.
     pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Option<u64>, ReadError> {
         self.tree(tree)?.map(|state| btree::count_range(self, &state, start, end)).transpose()
-    }
-
-    /// Whether a value stands under a key of a multi-value tree. `false` also if there is no such tree.
-    pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, ReadError> {
-        self.open_tree(tree)?.map_or(Ok(false), |tree| tree.contains(key, value))
-    }
-
-    /// How many values stand under a key of a multi-value tree, without a look at them. 0 also if there is no such tree.
-    pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, ReadError> {
-        self.open_tree(tree)?.map_or(Ok(0), |tree| tree.count_values(key))
-    }
-
-    /// The values of a key of a multi-value tree, to be walked over in both directions; none also if there is no such tree.
-    ///
-    /// ```
-    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let directory = tempfile::tempdir()?;
-    /// # let database = calamus_engine::Database::open(directory.path())?;
-    /// # database.write(|txn| {
-    /// #     txn.create_multi_tree("seen at")?;
-    /// #     ["brook", "lake", "reeds"].iter().try_for_each(|place| txn.add("seen at", b"heron", place.as_bytes()).map(drop))
-    /// # })?;
-    /// let snapshot = database.read();
-    /// let mut places = snapshot.values("seen at", b"heron")?;
-    /// let mut there = places.seek(b"l")?;
-    /// while there {
-    ///     println!("{}", String::from_utf8_lossy(places.value()));
-    ///     there = places.next()?;
-    /// }
-    /// assert!(places.previous()?);
-    /// assert_eq!(places.value(), b"reeds");
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn values(&self, tree: &str, key: &[u8]) -> Result<ValuesCursor<'_, Self>, ReadError> {
-        self.open_tree(tree)?.map_or_else(|| Ok(ValuesCursor::nothing()), |tree| tree.values(key))
-    }
-
-    /// The keys of a tree of either kind; `None` if there is no tree of this name.
-    pub fn keys(&self, tree: &str) -> Result<Option<Keys<'_, Self>>, ReadError> {
-        Ok(self.open_tree(tree)?.map(|tree| tree.keys()))
     }
 }
 
 impl PageSource for ReadTxn {
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         let page = self.store.page_at(number, self.txn_id());
-        // Asked after the look-up: versions go only after the reader was marked, so a look-up that missed one for
-        // that reason sees the mark.
+        // Check after the lookup. A reader is marked as expired before its versions are evicted, so a lookup that
+        // missed an evicted version sees the mark.
         if self.registration.is_expired() {
             return Err(ReadError::Expired);
         }
@@ -197,158 +254,167 @@ impl PageSource for ReadTxn {
     }
 
     fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {
+        self.cached_page(number)
+    }
+
+    fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         self.store.page_at_hand(number)
     }
 }
 
-/// A tree of a snapshot: finding it by its name is done, and reads cost what they cost in the tree alone.
-#[derive(Clone, Copy)]
-pub struct TreeView<'a> {
-    pub(super) snapshot: &'a ReadTxn,
-    pub(super) state: TreeState,
-}
-
-impl<'a> TreeView<'a> {
-    /// The tree's state: how many entries and pages it has.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn state(&self) -> &TreeState {
-        &self.state
-    }
-
-    /// The entry of a key.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Entry<'a>>, ReadError> {
-        btree::get(self.snapshot, &self.state, key)
-    }
-
-    /// A cursor over the tree.
-    #[must_use]
-    pub fn cursor(&self) -> Cursor<'a, ReadTxn> {
-        Cursor::new(self.snapshot, self.state)
-    }
-
-    /// The entries between two bounds.
-    #[must_use]
-    pub fn range(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Range<'a, ReadTxn> {
-        Range::new(self.snapshot, self.state, start, end)
-    }
-
-    /// The entries whose keys begin with `prefix`.
-    #[must_use]
-    pub fn prefix(&self, prefix: &[u8]) -> Range<'a, ReadTxn> {
-        Range::with_prefix(self.snapshot, self.state, prefix)
-    }
-
-    /// How many entries lie between two bounds, without a look at all of them.
-    pub fn count_range(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, ReadError> {
-        btree::count_range(self.snapshot, &self.state, start, end)
-    }
-
-    /// Whether a value stands under a key of this multi-value tree.
-    pub fn contains(&self, key: &[u8], value: &[u8]) -> Result<bool, ReadError> {
-        multi::contains(self.snapshot, &self.state, key, value)
-    }
-
-    /// How many values stand under a key of this multi-value tree, without a look at them.
-    pub fn count_values(&self, key: &[u8]) -> Result<u64, ReadError> {
-        multi::count_values(self.snapshot, &self.state, key)
-    }
-    /// The values of a key of this multi-value tree, to be walked over in both directions.
-    pub fn values(&self, key: &[u8]) -> Result<ValuesCursor<'a, ReadTxn>, ReadError> {
-        ValuesCursor::new(self.snapshot, &self.state, key)
-    }
-
-    /// The keys of this tree, of whatever kind it is.
-    #[must_use]
-    pub fn keys(&self) -> Keys<'a, ReadTxn> {
-        Keys::new(self.snapshot, self.state)
-    }
-}
-
-/// Threads share a snapshot, and take it along.
-const _: () = {
-    const fn shared<T: Send + Sync>() {}
-    shared::<ReadTxn>();
-    shared::<TreeView<'static>>();
-};
-
 impl Batch {
+    fn find_tree(&self, name: &str) -> Result<Option<Tree<'_, BatchPages>>, ReadError> {
+        Ok(self.trees.get(&self.pages, name)?.map(|state| Tree { source: &self.pages, state }))
+    }
+
+    /// Opens a tree for reading. The view includes all changes of the batch so far.
+    pub fn tree(&self, name: &str) -> Result<Tree<'_, BatchPages>, BatchError> {
+        self.find_tree(name)?.ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))
+    }
+
     /// Whether there is a tree of this name.
     pub fn tree_exists(&self, tree: &str) -> Result<bool, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.is_some())
+        Ok(self.trees.get(&self.pages, tree)?.is_some())
     }
 
-    /// What there is to know of a tree as it is now; `None` if there is none of this name.
-    pub fn tree_info(&self, tree: &str) -> Result<Option<TreeInfo>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| TreeInfo::new(tree.to_owned(), &state)))
-    }
-
-    /// All trees as they are now, by name.
+    /// All trees, sorted by name.
     pub fn list_trees(&self) -> Result<Vec<TreeInfo>, BatchError> {
         let trees = self.trees.list(&self.pages)?;
         Ok(trees.into_iter().map(|(name, state)| TreeInfo::new(name, &state)).collect())
     }
 
-    /// The entry of a key, as the transactions so far left it. `None` also if there is no such tree.
-    pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, BatchError> {
-        match self.trees.look(&self.pages, tree)? {
-            Some(state) => Ok(btree::get(&self.pages, &state, key)?),
-            None => Ok(None),
-        }
-    }
-
-    /// A cursor over a tree; `None` if there is none of this name.
-    pub fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Cursor::new(&self.pages, state)))
-    }
-
-    /// The entries of a tree between two bounds, as the transactions so far left them; `None` if there is no such tree.
-    pub fn range(
-        &self,
-        tree: &str,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-    ) -> Result<Option<Range<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Range::new(&self.pages, state, start, end)))
-    }
-
-    /// The entries of a tree whose keys begin with `prefix`; `None` if there is no such tree.
-    pub fn prefix(&self, tree: &str, prefix: &[u8]) -> Result<Option<Range<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Range::with_prefix(&self.pages, state, prefix)))
-    }
-
-    /// How many entries of a tree lie between two bounds. Looks at no entry but at both ends of the range.
+    /// Counts the entries between two bounds. Only the entries at the two ends are read.
     pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
-        let state = self.trees.look(&self.pages, tree)?.ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
-        Ok(btree::count_range(&self.pages, &state, start, end)?)
-    }
-
-    /// Whether a value stands under a key, as the transactions so far left it. `false` also if there is no such tree.
-    pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, BatchError> {
-        match self.trees.look(&self.pages, tree)? {
-            Some(state) => Ok(multi::contains(&self.pages, &state, key, value)?),
-            None => Ok(false),
-        }
-    }
-
-    /// How many values stand under a key, without a look at them. 0 also if there is no such tree.
-    pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, BatchError> {
-        match self.trees.look(&self.pages, tree)? {
-            Some(state) => Ok(multi::count_values(&self.pages, &state, key)?),
-            None => Ok(0),
-        }
-    }
-
-    /// The values of a key, as the transactions so far left them; none also if there is no such tree.
-    pub fn values(&self, tree: &str, key: &[u8]) -> Result<ValuesCursor<'_, BatchPages>, BatchError> {
-        match self.trees.look(&self.pages, tree)? {
-            Some(state) => Ok(ValuesCursor::new(&self.pages, &state, key)?),
-            None => Ok(ValuesCursor::nothing()),
-        }
-    }
-
-    /// The keys of a tree of either kind; `None` if there is no tree of this name.
-    pub fn keys(&self, tree: &str) -> Result<Option<Keys<'_, BatchPages>>, BatchError> {
-        Ok(self.trees.look(&self.pages, tree)?.map(|state| Keys::new(&self.pages, state)))
+        Ok(btree::count_range(&self.pages, &self.tree(tree)?.state, start, end)?)
     }
 }
+
+/// Defines the reads that take a tree's name. This is a macro and not a trait, so that callers need no import.
+macro_rules! reads_by_name {
+    ($reader:ty, $source:ty, $error:ty) => {
+        #[allow(clippy::needless_question_mark, reason = "it converts the error for a batch")]
+        impl $reader {
+            /// The kind and size of a tree, or `None` if it does not exist.
+            pub fn tree_info(&self, tree: &str) -> Result<Option<TreeInfo>, $error> {
+                Ok(self.find_tree(tree)?.map(|found| TreeInfo::new(tree.to_owned(), &found.state)))
+            }
+
+            /// [`Tree::get`], or `None` if the tree does not exist.
+            pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, $error> {
+                Ok(self.find_tree(tree)?.map_or(Ok(None), |tree| tree.get(key))?)
+            }
+
+            /// [`Tree::cursor`], or `None` if the tree does not exist.
+            pub fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, $source>>, $error> {
+                Ok(self.find_tree(tree)?.map(|tree| tree.cursor()))
+            }
+
+            /// A cursor between two bounds, or `None` if the tree does not exist.
+            pub fn range(
+                &self,
+                tree: &str,
+                start: Bound<&[u8]>,
+                end: Bound<&[u8]>,
+            ) -> Result<Option<Range<'_, $source>>, $error> {
+                Ok(self.find_tree(tree)?.map(|tree| Range::new(tree.source, tree.state, start, end)))
+            }
+
+            /// A cursor over the keys that start with `prefix`, or `None` if the tree does not exist.
+            pub fn prefix(&self, tree: &str, prefix: &[u8]) -> Result<Option<Range<'_, $source>>, $error> {
+                Ok(self.find_tree(tree)?.map(|tree| Range::with_prefix(tree.source, tree.state, prefix)))
+            }
+
+            /// [`Tree::keys`], or `None` if the tree does not exist.
+            pub fn keys(&self, tree: &str) -> Result<Option<Keys<'_, $source>>, $error> {
+                Ok(self.find_tree(tree)?.map(|tree| tree.keys()))
+            }
+
+            /// [`Tree::values`], or an empty cursor if the tree does not exist.
+            pub fn values(&self, tree: &str, key: &[u8]) -> Result<ValuesCursor<'_, $source>, $error> {
+                Ok(self.find_tree(tree)?.map_or_else(|| Ok(ValuesCursor::nothing()), |tree| tree.values(key))?)
+            }
+
+            /// [`Tree::contains`], or `false` if the tree does not exist.
+            pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, $error> {
+                Ok(self.find_tree(tree)?.map_or(Ok(false), |tree| tree.contains(key, value))?)
+            }
+
+            /// [`Tree::count_values`], or 0 if the tree does not exist.
+            pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, $error> {
+                Ok(self.find_tree(tree)?.map_or(Ok(0), |tree| tree.count_values(key))?)
+            }
+        }
+    };
+}
+
+reads_by_name!(ReadTxn, ReadTxn, ReadError);
+reads_by_name!(Batch, BatchPages, BatchError);
+
+/// The result of [`ReadTxn::open_tree`]: a [`Tree`] that takes slices, and returns cursors instead of iterators.
+#[derive(Clone, Copy)]
+pub struct TreeView<'a>(Tree<'a>);
+
+impl<'a> TreeView<'a> {
+    /// The root and the counts of the tree.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn state(&self) -> &TreeState {
+        &self.0.state
+    }
+
+    /// See [`Tree::get`].
+    pub fn get(&self, key: &[u8]) -> Result<Option<Entry<'a>>, ReadError> {
+        self.0.get(key)
+    }
+
+    /// See [`Tree::cursor`].
+    #[must_use]
+    pub fn cursor(&self) -> Cursor<'a, ReadTxn> {
+        self.0.cursor()
+    }
+
+    /// A cursor between two bounds.
+    #[must_use]
+    pub fn range(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Range<'a, ReadTxn> {
+        Range::new(self.0.source, self.0.state, start, end)
+    }
+
+    /// A cursor over the keys that start with `prefix`.
+    #[must_use]
+    pub fn prefix(&self, prefix: &[u8]) -> Range<'a, ReadTxn> {
+        Range::with_prefix(self.0.source, self.0.state, prefix)
+    }
+
+    /// See [`Tree::count_range`].
+    pub fn count_range(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, ReadError> {
+        self.0.count_range::<&[u8]>((start, end))
+    }
+
+    /// See [`Tree::keys`].
+    #[must_use]
+    pub fn keys(&self) -> Keys<'a, ReadTxn> {
+        self.0.keys()
+    }
+
+    /// See [`Tree::values`].
+    pub fn values(&self, key: &[u8]) -> Result<ValuesCursor<'a, ReadTxn>, ReadError> {
+        self.0.values(key)
+    }
+
+    /// See [`Tree::contains`].
+    pub fn contains(&self, key: &[u8], value: &[u8]) -> Result<bool, ReadError> {
+        self.0.contains(key, value)
+    }
+
+    /// See [`Tree::count_values`].
+    pub fn count_values(&self, key: &[u8]) -> Result<u64, ReadError> {
+        self.0.count_values(key)
+    }
+}
+
+/// Snapshots can be shared between threads, and moved to them.
+const _: () = {
+    const fn shared<T: Send + Sync>() {}
+    shared::<ReadTxn>();
+    shared::<TreeView<'static>>();
+};

@@ -1,29 +1,26 @@
-//! Ending a batch: its changed pages become a record, and staged versions.
+//! Sealing a batch: its changed pages become a record and staged page versions.
 //!
-//! Giving the file's end back while batches go on: what stands there is moved into free pages below, a little with each
-//! batch.
+//! [`Batch::seal`] takes these steps:
+//! 1. Compact a little, then update the tree of trees and the superblock.
+//! 2. Locate the value of each put. The record refers to these bytes instead of storing the value twice.
+//! 3. Checksum each changed page, update the digest, and choose between a diff and a full image.
+//! 4. Encode the record (`store/record.rs`).
+//! 5. Stage the page versions. The next batch sees them at once; readers see them when the record is applied.
 //!
-//! Free pages at the end of the file are cut off with every batch; a single page in use behind a thousand free ones keeps
-//! them. No pass over the file ever tidies that up while others wait. Instead, as long as the file has more free pages
-//! than a thirty-second of those in use (and [`FREE_PAGES`]), each batch also walks on over a few leaves of the trees, and
-//! moves what it finds beyond the place where the file could end:
+//! # Compaction
 //!
-//! - *Only a record changes pages.* The moves are changes of the batch like any other, in its record, by the leader alone:
-//!   the new place is a full image, the branch above gets a diff, the old place is freed. Followers, readers, crashes and
-//!   backups meet nothing new. Where the walk stands is in the leader's memory, and nowhere else: after a restart, or a
-//!   change of leader, it begins anew, which costs time and nothing else.
-//! - *Bounded.* A batch walks over as many leaves (those of trees of values among them) as it changed pages, and [`LEAVES`]; it may move a quarter of as many,
-//!   and one. What it does not use is kept for a long run, up to [`MAX_CREDIT`] pages. It never takes room in the record
-//!   that the batch's own changes may need.
-//! - *It ends.* Allocation takes the lowest place, so what was moved is not moved again before the file shrinks or grows.
-//!   One walk over all trees moves everything there is to move; with the last page beyond it goes the end of the file.
-//! - *It harms nobody.* If a page that the walk reads is damaged, what it did is rolled back, and it is given up until
-//!   the database is opened again; the batch is sealed as if it had not been.
+//! A single used page at the end of the file prevents truncating the free pages before it. So while more than 1/32 of
+//! the used pages (plus [`FREE_PAGES`]) are free, each batch visits a few leaves and moves their pages down.
 //!
-//! What limits it: a place for a long run must exist below, so runs of hundreds of pages in a file full of small holes
-//! stay; and a database that nobody writes to keeps its length.
+//! - Moves are ordinary page changes in the batch's record, so followers, readers, recovery and backups need no special
+//!   case. The position is kept only in the leader's memory, and resets after a restart or a failover.
+//! - A batch that changed n pages visits n + [`LEAVES`] leaves, and earns credit to move n/4 + 1 pages. Credit
+//!   accumulates up to [`MAX_CREDIT`] for long runs. Moves use only the space that is left in the record.
+//! - Compaction terminates. The allocator picks the lowest free page, so one pass over all trees moves everything.
+//! - If compaction reads a damaged page, it is rolled back and disabled until the database is reopened. The batch is
+//!   still sealed.
 //!
-//! Which bytes of a page a batch set.
+//! A long run stays in place if only small holes are free, and a database without writes does not shrink.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -43,14 +40,15 @@ use crate::store::record::{
 use crate::store::versions::{Image, PageHasher};
 use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
-use crate::tree::btree::{self, Cursor, PageSource, SettleLimits, SettlePlace, TreeState, ValueLocation};
-use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
+use crate::tree::btree::overflow::run_pages;
+use crate::tree::btree::{self, Cursor, PageStore, SettleLimits, SettlePlace, TreeState, ValueLocation};
+use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
-/// A batch that has ended: what to propose.
+/// A sealed batch, ready to be proposed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Staged {
-    /// Its name on this node.
+    /// Identifies the batch on this node.
     pub batch: BatchId,
     /// The record.
     pub payload: Payload,
@@ -63,15 +61,15 @@ pub struct Staged {
 }
 
 /// Which pages go into the record, and how.
-struct Plan {
+struct RecordPlan {
     full: Vec<PageNumber>,
     diffs: Vec<(PageNumber, Vec<Range<usize>>)>,
     freed: Vec<(PageNumber, u32)>,
     digest: Digest,
 }
 
-impl Plan {
-    /// What the pages take in the record, its fixed part included.
+impl RecordPlan {
+    /// The size of the record without its names and operations.
     fn bytes(&self) -> usize {
         let ranges = self.diffs.iter().flat_map(|(_, ranges)| ranges);
         RECORD_HEADER_BYTES
@@ -84,15 +82,15 @@ impl Plan {
 
 type PageMap<T> = HashMap<PageNumber, T, BuildHasherDefault<PageHasher>>;
 
-/// Where pages and ranges of pages stand in the record.
+/// The offsets of page images and diff ranges in the record.
 #[derive(Default)]
-struct Places {
+struct RecordOffsets {
     images: PageMap<usize>,
     ranges: PageMap<Vec<(Range<usize>, usize)>>,
 }
 
-impl Places {
-    /// Where `length` bytes at `offset` of a page stand whole.
+impl RecordOffsets {
+    /// The record offset of `length` bytes at `offset` of a page, if the record holds them contiguously.
     fn span(&self, page: PageNumber, offset: usize, length: usize) -> Option<usize> {
         if let Some(start) = self.images.get(&page) {
             return Some(start + offset);
@@ -103,25 +101,34 @@ impl Places {
     }
 }
 
-/// A diff that saves less than this is not worth its bookkeeping: the page goes whole.
-const WORTH_A_DIFF_BYTES: usize = PAGE_BYTES - 512;
+/// A larger diff saves too little, so the record holds the full page instead.
+const MAX_DIFF_BYTES: usize = PAGE_BYTES - 512;
 
-/// How far the clocks of two leaders may differ without the time of records going back.
+/// Record times stay monotonic if the clocks of successive leaders differ by at most this much.
 const SKEW_MICROS: u64 = 2_000_000;
 
+/// This many free pages never trigger compaction.
+const FREE_PAGES: u32 = 4;
+/// The minimum number of leaves that compaction visits per batch.
+const LEAVES: usize = 4;
+/// The maximum number of pages that one batch moves.
+const MAX_CREDIT: u32 = 1200;
+/// The record bytes that one move may need: the new page, and diffs of its parent and of two bitmaps.
+const RECORD_BYTES_PER_MOVE: usize = 4 * (PAGE_BYTES + 512);
+
 impl Batch {
-    /// Ends the batch. `None` if it changed nothing. Its versions are staged from here on: the next batch sees them.
+    /// Ends the batch and stages its page versions for the next batch. Returns `None` if it changed nothing.
     ///
-    /// `wall_time_micros` is microseconds since 1970; if it is up to two seconds before the previous record's, the record
-    /// keeps that one's time. A larger step back is a clock that was set, and the record follows it.
+    /// `wall_time_micros` counts from 1970. If it is up to two seconds before the time of the previous record, the
+    /// record keeps the previous time. A larger step back means that the clock was set, and is accepted.
     ///
     /// # Panics
-    /// When a transaction is open.
+    /// If a transaction is open.
     pub fn seal(mut self, wall_time_micros: u64) -> Result<Option<Staged>, BatchError> {
         if self.is_empty() {
             return Ok(None);
         }
-        // Bounded by the number of trees that a batch can name.
+        // Sealing must not hit the memory limit. Its own changes are bounded by the number of trees in a batch.
         self.pages.limit_memory(usize::MAX);
         self.compact();
         self.trees.store(&mut self.pages, self.last_txn)?;
@@ -146,12 +153,11 @@ impl Batch {
         {
             self.superblock.wall_time_micros = wall_time_micros;
         }
-        let page = crate::tree::btree::PageStore::page_mut(&mut self.pages, PageNumber(0))?;
-        self.superblock.encode(page);
+        self.superblock.encode(self.pages.page_mut(PageNumber(0))?);
         Ok(())
     }
 
-    /// For each operation whose value a page holds, where.
+    /// Returns one location per operation; `None` unless its value is in a tree.
     fn locate_values(&self) -> Result<Vec<Option<ValueLocation>>, BatchError> {
         let mut locations = Vec::with_capacity(self.operations.len());
         let mut trees: Option<(u16, TreeState)> = None;
@@ -164,7 +170,7 @@ impl Batch {
                 Some((tree, state)) if tree == pending.tree => state,
                 _ => {
                     let tree = self.names.get(pending.tree);
-                    self.trees.look(&self.pages, tree)?.expect("a tree that is gone keeps no values")
+                    self.trees.get(&self.pages, tree)?.expect("dropping a tree saves its values")
                 }
             };
             trees = Some((pending.tree, state));
@@ -172,15 +178,16 @@ impl Batch {
                 Some(place) => btree::locate_at(&self.pages, &state, &pending.key, place)?,
                 None => btree::locate(&self.pages, &state, &pending.key)?,
             };
-            let (version, location) = found.expect("a key that is gone keeps no value");
+            let (version, location) = found.expect("deleting a key saves its value");
             let written_by = TxnId(self.builds_on.0 + 1 + u64::from(pending.txn));
-            assert_eq!(version, written_by, "an overwritten value was not kept");
+            assert_eq!(version, written_by, "an overwritten value was not saved");
             locations.push(Some(location));
         }
         Ok(locations)
     }
 
-    fn plan(&mut self, locations: &[Option<ValueLocation>]) -> Result<Plan, BatchError> {
+    fn plan(&mut self, locations: &[Option<ValueLocation>]) -> Result<RecordPlan, BatchError> {
+        // The record must contain every value in full, even bytes that equal the old content of the page.
         let mut must: PageMap<Vec<Range<usize>>> = PageMap::default();
         let mut whole: Vec<PageNumber> = Vec::new();
         for location in locations.iter().flatten() {
@@ -192,15 +199,14 @@ impl Batch {
                     }
                 }
                 ValueLocation::Overflow { first, length } => {
-                    let count = (length as usize).div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES);
-                    whole.extend((0..count).map(|i| PageNumber(first.0 + u32::try_from(i).expect("a short run"))));
+                    whole.extend((first.0..first.0 + run_pages(length as usize)).map(PageNumber));
                 }
             }
         }
         whole.sort_unstable();
         let mut numbers: Vec<PageNumber> = self.pages.copies.dirty.keys().copied().collect();
         numbers.sort_unstable();
-        let mut plan = Plan {
+        let mut plan = RecordPlan {
             full: Vec::new(),
             diffs: Vec::new(),
             freed: self.pages.copies.freed.runs().collect(),
@@ -208,7 +214,7 @@ impl Batch {
         };
         for (place, number) in numbers.iter().copied().enumerate() {
             if let Some(next) = numbers.get(place + 1) {
-                self.pages.copies.read_soon(*next);
+                self.pages.copies.prefetch(*next);
             }
             let must = must.remove(&number).unwrap_or_default();
             self.plan_page(&mut plan, number, must, whole.binary_search(&number).is_ok())?;
@@ -222,17 +228,17 @@ impl Batch {
 
     fn plan_page(
         &mut self,
-        plan: &mut Plan,
+        plan: &mut RecordPlan,
         number: PageNumber,
         mut must: Vec<Range<usize>>,
         whole: bool,
     ) -> Result<(), BatchError> {
         let dirty = self.pages.copies.dirty.get_mut(&number).expect("a dirty page");
-        // A copy has the checksum of what it was copied from until it gets its own.
+        // Until it is sealed, a copy still has the checksum of its original.
         let copied_from = dirty.page.checksum();
         checksum::seal(number, Arc::make_mut(&mut dirty.page));
-        let (fresh, reborn, page) = (dirty.fresh, dirty.reborn, dirty.page.clone());
-        let old = match (fresh, reborn) {
+        let (fresh, reallocated, page) = (dirty.fresh, dirty.reallocated, dirty.page.clone());
+        let old = match (fresh, reallocated) {
             (false, _) => copied_from,
             (true, false) => 0,
             (true, true) => self.old_checksum(number)?,
@@ -246,7 +252,7 @@ impl Batch {
         let size: usize = ranges.iter().map(|range| range.len() + RANGE_HEADER_BYTES).sum();
         if ranges.is_empty() {
             self.pages.copies.dirty.remove(&number);
-        } else if size > WORTH_A_DIFF_BYTES {
+        } else if size > MAX_DIFF_BYTES {
             plan.full.push(number);
         } else {
             plan.diffs.push((number, ranges));
@@ -262,9 +268,9 @@ impl Batch {
         Ok(self.pages.copies.base_checksum(number)?)
     }
 
-    fn write_record(&self, plan: &Plan, locations: Vec<Option<ValueLocation>>) -> bytes::Bytes {
+    fn write_record(&self, plan: &RecordPlan, locations: Vec<Option<ValueLocation>>) -> bytes::Bytes {
         let mut out = RecordWriter::new(plan.bytes() + self.operation_bytes);
-        let mut places = Places::default();
+        let mut places = RecordOffsets::default();
         for (first, count) in &plan.freed {
             out.put_u32(first.0 as usize);
             out.put_u32(*count as usize);
@@ -311,7 +317,13 @@ impl Batch {
         &self.pages.copies.dirty[&number].page
     }
 
-    fn write_diff(&self, out: &mut RecordWriter, places: &mut Places, number: PageNumber, ranges: &[Range<usize>]) {
+    fn write_diff(
+        &self,
+        out: &mut RecordWriter,
+        places: &mut RecordOffsets,
+        number: PageNumber,
+        ranges: &[Range<usize>],
+    ) {
         const _: () = assert!(DIFF_HEADER_BYTES == 4 + 2 + 2);
         out.put_u32(number.0 as usize);
         out.put_u16(ranges.len());
@@ -326,7 +338,7 @@ impl Batch {
         }
     }
 
-    fn place_value<'v>(pending: &'v Pending, location: Option<ValueLocation>, places: &Places) -> ValueRef<'v> {
+    fn place_value<'v>(pending: &'v Pending, location: Option<ValueLocation>, places: &RecordOffsets) -> ValueRef<'v> {
         let offset = |place: usize| u32::try_from(place).expect("a record is bounded");
         match (&pending.value, location) {
             (PendingValue::Inline(bytes), _) => ValueRef::Inline(bytes),
@@ -345,9 +357,9 @@ impl Batch {
         }
     }
 
-    /// Registers the versions as staged. They may be millions: so `head`, which the tasks of a consensus take, is locked only when
-    /// they are in the table. Until then nobody sees them: they lie above every snapshot, and the batch lock is held.
-    fn stage(self, plan: Plan, payload: Payload) -> Staged {
+    /// Stages the page versions. There may be millions, so they are inserted before `head` is locked, which consensus
+    /// tasks also need. They are invisible until then: they are newer than every snapshot, and the batch lock is held.
+    fn stage(self, plan: RecordPlan, payload: Payload) -> Staged {
         let Self { store, pages, superblock, builds_on, last_txn, exclusive, .. } = self;
         let mut numbers = plan.full;
         numbers.extend(plan.diffs.into_iter().map(|(number, _)| number));
@@ -367,16 +379,15 @@ impl Batch {
         head.next_batch = BatchId(batch.0 + 1);
         head.allocator = Some(pages.allocator);
         let first_txn = builds_on.next();
-        let (digest, payload_kept) = (plan.digest, payload.clone());
         head.staged.push_back(StagedBatch {
             id: batch,
-            payload: payload_kept,
+            payload: payload.clone(),
             first_txn,
             last_txn,
             builds_on,
             pages: numbers,
             superblock,
-            digest,
+            digest: plan.digest,
             bytes,
         });
         drop(head);
@@ -385,41 +396,43 @@ impl Batch {
         Staged { batch, payload, first_txn, last_txn, builds_on }
     }
 
-    /// Moves some pages from the end of the file, if it has too many free ones.
-    pub(super) fn compact(&mut self) {
+    /// Moves some pages away from the end of the file, if the file has too many free pages.
+    fn compact(&mut self) {
         let store = self.store.clone();
         let mut walk = store.compaction.lock();
         let in_use = self.pages.page_count - self.pages.allocator.free_pages();
         let end = in_use + in_use / 32 + FREE_PAGES;
-        let room = self.record_limit.saturating_sub(self.record_bytes_bound()) / RECORD_BYTES_PER_MOVE;
-        if walk.given_up || self.pages.page_count <= end || room == 0 {
+        let budget = self.record_limit.saturating_sub(self.record_bytes_bound()) / RECORD_BYTES_PER_MOVE;
+        if walk.given_up || self.pages.page_count <= end || budget == 0 {
             return;
         }
         let changed = self.pages.copies.dirty.len();
         walk.credit = (walk.credit + 1 + changed as u32 / 4).min(MAX_CREDIT);
-        let room = u32::try_from(room).unwrap_or(u32::MAX);
+        let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let mark = self.pages.mark();
         let trees = self.trees.clone();
-        match self.walk_on(&mut walk, PageNumber(end), LEAVES + changed, room) {
-            Ok(()) => {}
-            Err(error) => {
-                self.pages.roll_back_to(&mark);
-                self.trees = trees;
-                // The batch frees as much as one may: the next one has room again.
-                if !matches!(error, BatchError::TooManyPages(_)) {
-                    tracing::warn!(%error, "pages are not moved from the end of the file any more");
-                    walk.given_up = true;
-                }
+        if let Err(error) = self.move_pages(&mut walk, PageNumber(end), LEAVES + changed, budget) {
+            self.pages.roll_back_to(&mark);
+            self.trees = trees;
+            // The limit on freed pages applies per batch, so the next batch can continue.
+            if !matches!(error, BatchError::TooManyPages(_)) {
+                tracing::warn!(%error, "compaction of the data file is disabled until the database is reopened");
+                walk.given_up = true;
             }
         }
         self.pages.forget_marks();
     }
 
-    /// Walks over `leaves` leaves, or to the end of the last tree.
-    fn walk_on(&mut self, walk: &mut Compaction, end: PageNumber, leaves: usize, room: u32) -> Result<(), BatchError> {
-        let mut room = room;
+    /// Visits up to `leaves` leaves and moves up to `budget` pages. Stops at the end of the last tree.
+    fn move_pages(
+        &mut self,
+        walk: &mut Compaction,
+        end: PageNumber,
+        leaves: usize,
+        mut budget: u32,
+    ) -> Result<(), BatchError> {
         for _ in 0..leaves {
-            let limits = SettleLimits { end, pages: walk.credit.min(room), longest_run: MAX_CREDIT.min(room) };
+            let limits = SettleLimits { end, pages: walk.credit.min(budget), longest_run: MAX_CREDIT.min(budget) };
             let settled = if walk.tree.is_empty() {
                 btree::settle_leaf(&mut self.pages, &mut self.trees.root, &walk.place, &limits)?
             } else if let Some(state) = self.trees.open(&self.pages, &walk.tree)? {
@@ -428,56 +441,38 @@ impl Batch {
                 btree::Settled { moved: 0, done: true, next: None }
             };
             walk.credit -= settled.moved;
-            room -= settled.moved;
+            budget -= settled.moved;
             if !settled.done {
                 return Ok(());
             }
-            match settled.next {
-                Some(place) => walk.place = place,
-                None => {
-                    let Some(next) = self.tree_behind(&walk.tree)? else {
-                        (walk.tree, walk.place) = Default::default();
-                        return Ok(());
-                    };
-                    walk.tree = next;
-                    walk.place = SettlePlace::default();
-                }
+            if let Some(place) = settled.next {
+                walk.place = place;
+            } else if let Some(next) = self.tree_after(&walk.tree)? {
+                (walk.tree, walk.place) = (next, SettlePlace::default());
+            } else {
+                (walk.tree, walk.place) = Default::default();
+                break;
             }
         }
         Ok(())
     }
 
-    /// The name of the next tree of those that the tree of trees knows.
-    fn tree_behind(&self, name: &str) -> Result<Option<String>, BatchError> {
+    /// The next name in the tree of trees.
+    fn tree_after(&self, name: &str) -> Result<Option<String>, BatchError> {
         let mut cursor = Cursor::new(&self.pages, self.trees.root);
-        let behind = [name.as_bytes(), &[0]].concat();
-        let there = if name.is_empty() { cursor.first()? } else { cursor.seek(&behind)? };
-        Ok(there.then(|| String::from_utf8_lossy(cursor.key()).into_owned()))
+        let after = [name.as_bytes(), &[0]].concat();
+        let found = if name.is_empty() { cursor.first()? } else { cursor.seek(&after)? };
+        Ok(found.then(|| String::from_utf8_lossy(cursor.key()).into_owned()))
     }
 }
 
-// `PageSource` is used through the batch's pages.
-const _: fn() = || {
-    fn is_source<T: PageSource>() {}
-    is_source::<Batch>();
-};
-
-/// So many free pages are never too many.
-const FREE_PAGES: u32 = 4;
-/// So many leaves a batch walks over, whatever it changed.
-const LEAVES: usize = 4;
-/// The most pages that may be saved up to be moved by one batch.
-const MAX_CREDIT: u32 = 1200;
-/// What moving a page may take in the record, in bytes: its new place, and diffs of what points to it and of two bitmaps.
-const RECORD_BYTES_PER_MOVE: usize = 4 * (PAGE_BYTES + 512);
-
-/// Two changed places closer than this become one range: a range costs four bytes of header.
+/// Changed ranges this close are merged, because each range costs a four-byte header.
 const JOIN_BYTES: usize = 8;
 
-/// The ranges in which `new` differs from `old`, ascending, never overlapping, and covering each of `must` whole.
-/// Adjacent ranges are joined.
+/// The ascending, disjoint ranges that cover all differences between `old` and `new`. Each range of `must` lies within
+/// one of them.
 #[must_use]
-pub fn set_bytes(old: &Page, new: &Page, must: &mut Vec<Range<usize>>) -> Vec<Range<usize>> {
+fn set_bytes(old: &Page, new: &Page, must: &mut Vec<Range<usize>>) -> Vec<Range<usize>> {
     let mut ranges = differing(old.bytes(), new.bytes());
     if must.is_empty() {
         return ranges;
@@ -497,7 +492,7 @@ pub fn set_bytes(old: &Page, new: &Page, must: &mut Vec<Range<usize>>) -> Vec<Ra
 fn differing(old: &[u8; PAGE_BYTES], new: &[u8; PAGE_BYTES]) -> Vec<Range<usize>> {
     const WORD: usize = 32;
     let mut ranges: Vec<Range<usize>> = Vec::new();
-    // Of a fixed size, they are compared in registers.
+    // Chunks of a fixed size are compared in registers.
     let ((old_words, []), (new_words, [])) = (old.as_chunks::<WORD>(), new.as_chunks::<WORD>()) else {
         unreachable!("a page is whole words");
     };
@@ -527,7 +522,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_diff_makes_the_new_page_of_any_mixture(
+        fn a_diff_repairs_any_torn_page(
             edits in prop::collection::vec((0..PAGE_BYTES, any::<u8>()), 0..200),
             must in prop::collection::vec((0..PAGE_BYTES - 100, 1..100usize), 0..5),
             torn in any::<u64>(),

@@ -1,6 +1,4 @@
-//! The tree of trees: names to tree states. System trees have names that start with `$`.
-//!
-//! The names of the trees that the operations of a batch speak of.
+//! The tree of trees, which maps names to tree states, and a batch's view of it. System trees start with `$`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,10 +13,10 @@ use crate::tree::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, Tr
 /// The longest name of a tree, in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
 
-/// The state of a tree as the tree of trees has it.
+/// Looks up a tree in the tree of trees.
 pub fn find<S: PageSource + ?Sized>(source: &S, trees: &TreeState, name: &str) -> Result<Option<TreeState>, ReadError> {
     let Some(entry) = btree::get(source, trees, name.as_bytes())? else { return Ok(None) };
-    // A state is short, and stands in its leaf: it is not copied.
+    // A state is short enough to be inline, so it needs no copy.
     match entry.value.as_slice() {
         Some(bytes) => decode(name, bytes).map(Some),
         None => decode(name, &entry.value.to_vec()?).map(Some),
@@ -27,7 +25,7 @@ pub fn find<S: PageSource + ?Sized>(source: &S, trees: &TreeState, name: &str) -
 
 fn decode(name: &str, bytes: &[u8]) -> Result<TreeState, ReadError> {
     TreeState::decode(bytes).ok_or_else(|| {
-        ReadError::Storage(StorageError::corrupted("data", 0, format!("the state of tree {name:?} makes no sense")))
+        ReadError::Storage(StorageError::corrupted("data", 0, format!("the state of tree {name:?} is invalid")))
     })
 }
 
@@ -35,29 +33,27 @@ fn decode(name: &str, bytes: &[u8]) -> Result<TreeState, ReadError> {
 pub fn list<S: PageSource + ?Sized>(source: &S, trees: &TreeState) -> Result<Vec<(String, TreeState)>, ReadError> {
     let mut found = Vec::new();
     let mut cursor = Cursor::new(source, *trees);
-    let mut there = cursor.first()?;
-    while there {
+    while cursor.next()? {
         let name = String::from_utf8_lossy(cursor.key()).into_owned();
         let state = decode(&name, &cursor.value().to_vec()?)?;
         found.push((name, state));
-        there = cursor.next()?;
     }
     Ok(found)
 }
 
-/// What there is to know of a tree without reading it.
+/// The name, kind and size of a tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TreeInfo {
     /// Its name.
     pub name: String,
-    /// What it holds under a key.
+    /// Plain or multi-value.
     pub kind: TreeKind,
-    /// How many keys it has.
+    /// The number of keys.
     pub entries: u64,
-    /// How many values it has: in a plain tree one for each key.
+    /// The number of values. In a plain tree this equals `entries`.
     pub values: u64,
-    /// How many pages it has, those that only its values take among them.
+    /// The number of pages, including those that hold only values.
     pub pages: u64,
 }
 
@@ -71,17 +67,18 @@ impl TreeInfo {
     }
 }
 
-/// The trees that a batch has touched, as they are now; the tree of trees learns of them when the batch ends.
+/// The current states of the trees that a batch has opened. Sealing writes them to the tree of trees.
 #[derive(Clone)]
 pub(super) struct OpenTrees {
     pub(super) root: TreeState,
-    open: BTreeMap<Arc<str>, Open>,
+    open: BTreeMap<Arc<str>, OpenTree>,
 }
 
 #[derive(Clone)]
-struct Open {
-    /// `None`: there is no such tree.
+struct OpenTree {
+    /// `None` if the tree does not exist.
     state: Option<TreeState>,
+    /// The state in the tree of trees.
     stored: Option<TreeState>,
     edge: Edge,
 }
@@ -91,29 +88,47 @@ impl OpenTrees {
         Self { root, open: BTreeMap::new() }
     }
 
-    /// How many there are.
     pub(super) fn count(&self) -> usize {
         self.open.len()
     }
 
-    /// The tree as it is now, for reading.
-    pub(super) fn look(&self, pages: &BatchPages, name: &str) -> Result<Option<TreeState>, ReadError> {
+    /// The current state of a tree, for reading.
+    pub(super) fn get(&self, pages: &BatchPages, name: &str) -> Result<Option<TreeState>, ReadError> {
         match self.open.get(name) {
             Some(open) => Ok(open.state),
             None => find(pages, &self.root, name),
         }
     }
 
-    /// The tree's name as the batch keeps it, and its state, to change.
+    /// The state of a tree, for writing. It is `None` if the tree does not exist.
     pub(super) fn open(&mut self, pages: &BatchPages, name: &str) -> Result<&mut Option<TreeState>, BatchError> {
         let (state, edge) = self.open_at_edge(pages, name)?;
-        // Who changes the tree in another way than by putting may change where its edge is.
+        // The caller's change may invalidate the cached last leaf.
         *edge = Edge::default();
         Ok(state)
     }
 
-    /// As [`Self::open`], for whoever minds the tree's edge in all that it does.
-    pub(super) fn open_at_edge(
+    /// Like [`Self::open`], but the tree must exist, and be of `kind` if that is given.
+    pub(super) fn existing(
+        &mut self,
+        pages: &BatchPages,
+        name: &str,
+        kind: Option<TreeKind>,
+    ) -> Result<&mut TreeState, BatchError> {
+        require(self.open(pages, name)?, name, kind)
+    }
+
+    /// Opens a plain tree with its cached last leaf, which the caller must keep valid.
+    pub(super) fn for_put(
+        &mut self,
+        pages: &BatchPages,
+        name: &str,
+    ) -> Result<(&mut TreeState, &mut Edge), BatchError> {
+        let (state, edge) = self.open_at_edge(pages, name)?;
+        Ok((require(state, name, Some(TreeKind::Plain))?, edge))
+    }
+
+    fn open_at_edge(
         &mut self,
         pages: &BatchPages,
         name: &str,
@@ -123,13 +138,13 @@ impl OpenTrees {
         }
         if !self.open.contains_key(name) {
             let stored = find(pages, &self.root, name)?;
-            self.open.insert(name.into(), Open { state: stored, stored, edge: Edge::default() });
+            self.open.insert(name.into(), OpenTree { state: stored, stored, edge: Edge::default() });
         }
-        let open = self.open.get_mut(name).expect("just put there");
+        let open = self.open.get_mut(name).expect("just inserted");
         Ok((&mut open.state, &mut open.edge))
     }
 
-    /// All trees, by name. Writes nothing: a transaction that only asks must not have changed anything.
+    /// All trees, sorted by name. Writes nothing, so that a read-only transaction changes no page.
     pub(super) fn list(&self, pages: &BatchPages) -> Result<Vec<(String, TreeState)>, ReadError> {
         let mut found: BTreeMap<String, TreeState> = list(pages, &self.root)?.into_iter().collect();
         for (name, open) in &self.open {
@@ -141,36 +156,41 @@ impl OpenTrees {
         Ok(found.into_iter().collect())
     }
 
-    /// Writes what changed into the tree of trees, as of `version`.
+    /// Writes the changed states to the tree of trees.
     pub(super) fn store(&mut self, pages: &mut BatchPages, version: TxnId) -> Result<(), ReadError> {
         for (name, open) in &mut self.open {
             if open.state == open.stored {
                 continue;
             }
             match open.state {
-                Some(state) => {
-                    btree::insert(pages, &mut self.root, name.as_bytes(), &state.encode(), version)?;
-                }
-                None => {
-                    btree::remove(pages, &mut self.root, name.as_bytes())?;
-                }
-            }
+                Some(state) => btree::insert(pages, &mut self.root, name.as_bytes(), &state.encode(), version)?,
+                None => btree::remove(pages, &mut self.root, name.as_bytes())?,
+            };
             open.stored = open.state;
         }
         Ok(())
     }
 }
 
-/// The most names that a record has room for: an operation names its tree by an index of 16 bits, of which the last
-/// means none.
+fn require<'a>(
+    state: &'a mut Option<TreeState>,
+    name: &str,
+    kind: Option<TreeKind>,
+) -> Result<&'a mut TreeState, BatchError> {
+    let state = state.as_mut().ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))?;
+    if kind.is_none_or(|kind| kind == state.kind) { Ok(state) } else { Err(BatchError::other_kind(state.kind, name)) }
+}
+
+/// The maximum number of tree names in a record. An operation refers to its tree by a 16-bit index, and the highest
+/// index means no tree.
 pub const MAX_NAMES: usize = u16::MAX as usize;
 
-/// Names, in the order in which operations first spoke of them: as the record lists them.
+/// The name table of a record, in order of first use.
 #[derive(Default)]
 pub(super) struct TreeNames {
     in_order: Vec<Arc<str>>,
-    places: HashMap<Arc<str>, u16>,
-    /// The place that was asked for last; it may be gone.
+    indexes: HashMap<Arc<str>, u16>,
+    /// The most recently used index. A rollback may have made it stale.
     last: u16,
 }
 
@@ -179,41 +199,40 @@ impl TreeNames {
         self.in_order.len()
     }
 
-    pub(super) fn get(&self, place: u16) -> &Arc<str> {
-        &self.in_order[usize::from(place)]
+    pub(super) fn get(&self, index: u16) -> &Arc<str> {
+        &self.in_order[usize::from(index)]
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<str>> {
         self.in_order.iter()
     }
 
-    /// The place of a name, if an operation has spoken of it.
+    /// The index of a name, if an operation has used it.
     pub(super) fn find(&self, name: &str) -> Option<u16> {
-        // Most operations speak of the tree that the one before them spoke of.
+        // Most operations use the same tree as the previous one.
         match self.in_order.get(usize::from(self.last)) {
             Some(last) if **last == *name => Some(self.last),
-            _ => self.places.get(name).copied(),
+            _ => self.indexes.get(name).copied(),
         }
     }
 
-    /// The place of a name, which is added if it is new; `None` if there is no room for it.
-    pub(super) fn place_of(&mut self, name: &str) -> Option<u16> {
-        if let Some(place) = self.find(name) {
-            self.last = place;
-            return Some(place);
+    /// The index of a name, which is added if it is new. Returns `None` if the table is full.
+    pub(super) fn index_of(&mut self, name: &str) -> Option<u16> {
+        if let Some(index) = self.find(name) {
+            self.last = index;
+            return Some(index);
         }
-        let place = u16::try_from(self.in_order.len()).ok().filter(|place| usize::from(*place) < MAX_NAMES)?;
+        let index = u16::try_from(self.in_order.len()).ok().filter(|index| usize::from(*index) < MAX_NAMES)?;
         let name: Arc<str> = name.into();
         self.in_order.push(name.clone());
-        self.places.insert(name, place);
-        self.last = place;
-        Some(place)
+        self.indexes.insert(name, index);
+        self.last = index;
+        Some(index)
     }
 
-    /// Forgets all but the first `length` names.
     pub(super) fn truncate(&mut self, length: usize) {
         for name in self.in_order.drain(length..) {
-            self.places.remove(&name);
+            self.indexes.remove(&name);
         }
     }
 }

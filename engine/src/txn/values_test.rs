@@ -1,4 +1,4 @@
-//! Reserved values and trees dropped in parts, and what their records say.
+//! Reserved values, dropping trees in parts, and the records of both.
 
 use std::io::Write;
 use std::path::Path;
@@ -26,7 +26,7 @@ fn open(disk: &Arc<dyn Disk>) -> Database {
     Database::open_with(disk.clone(), Path::new("/node"), options).unwrap()
 }
 
-/// Seals what `work` did, without committing it.
+/// Runs `work` in a batch and seals it, without committing.
 fn sealed(engine: &Engine, work: impl FnOnce(&mut Batch) -> Result<(), BatchError>) -> Staged {
     let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
@@ -59,10 +59,10 @@ fn pattern(length: usize, salt: usize) -> Vec<u8> {
 }
 
 #[test]
-fn reserved_values_are_filled_where_they_stand() {
+fn reserved_values_are_filled_in_place() {
     for length in [0, 1, 100, 2_000, 2_100, 8_175, 8_176, 8_177, 100_000, 1 << 20] {
         let (disk, database) = database();
-        // A new value, one over a longer one, over a shorter one, and over one as long.
+        // A new key, then replacing a longer, a shorter and an equally long value.
         for (salt, before) in [None, Some(length + 30_000), Some(length / 2), Some(length)].into_iter().enumerate() {
             let version = before.map(|length| database.write(|txn| txn.put("t", b"k", &pattern(length, 99)).map(drop)));
             let expected = pattern(length, salt);
@@ -87,9 +87,9 @@ fn reserved_values_are_filled_where_they_stand() {
     }
 }
 
-/// Also where other bytes stood before.
+/// Even if the page held other bytes before.
 #[test]
-fn what_is_not_filled_is_zero() {
+fn unfilled_bytes_are_zero() {
     for length in [50, 1_999, 60_000] {
         let (disk, database) = database();
         database.write(|txn| txn.put("t", b"k", &vec![0xff; length]).map(drop)).unwrap();
@@ -133,7 +133,7 @@ fn the_record_holds_reserved_values_whole() {
     assert!(values(&staged) == [short.clone(), long.clone(), long.clone(), vec![0; 10]]);
     engine.drop_staged();
 
-    // One that is overwritten in the same batch keeps what was filled in.
+    // A reserved value that the same batch overwrites keeps its filled bytes in the record.
     let staged = sealed(engine, |batch| {
         batch.put_reserved("t", b"long", long.len())?.write_all(&long).unwrap();
         batch.put("t", b"long", &short)?;
@@ -141,7 +141,7 @@ fn the_record_holds_reserved_values_whole() {
     });
     assert!(values(&staged) == [long.clone(), short.clone()]);
     engine.drop_staged();
-    // And what is undone is as it was.
+    // A rollback restores the old value.
     let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
     batch.put_reserved("t", b"long", long.len()).unwrap().write_all(&long).unwrap();
@@ -150,7 +150,7 @@ fn the_record_holds_reserved_values_whole() {
 }
 
 #[test]
-fn what_cannot_be_reserved_is_refused() {
+fn invalid_reservations_are_rejected() {
     let (_, database) = database();
     let mut batch = database.engine().begin_batch().unwrap();
     batch.begin_txn();
@@ -199,7 +199,7 @@ fn a_tree_is_dropped_in_parts() {
         // A leaf has up to 16 entries, two of which own three pages.
         assert!((left - 60..=left - 40).contains(&in_use), "part {parts}: {in_use} pages of {left}");
         left = in_use;
-        // What is left is the tree's end.
+        // The remaining entries are the last ones.
         let snapshot = database.read();
         let mut cursor = snapshot.cursor("t").unwrap().unwrap();
         assert!(
@@ -218,21 +218,21 @@ fn a_tree_is_dropped_in_parts() {
 }
 
 #[test]
-fn a_part_that_is_all_of_it_drops_the_tree() {
+fn a_part_that_covers_the_tree_drops_it() {
     let (_, database) = filled(100);
     let part = |tree: &str, pages| {
         let mut progress = None;
         database.write(|txn| txn.drop_tree_part(tree, pages).map(|now| progress = Some(now))).unwrap();
         progress.unwrap()
     };
-    assert_eq!(part("t", 0), DropProgress::More, "no pages stand for one");
+    assert_eq!(part("t", 0), DropProgress::More, "0 pages counts as 1");
     assert_eq!(part("t", u64::MAX), DropProgress::Dropped);
     assert_eq!(part("t", 10), DropProgress::NoSuchTree);
     database.write(|txn| txn.create_tree("empty")).unwrap();
     assert_eq!(part("empty", 10), DropProgress::Dropped);
 }
 
-/// Values that the same batch put are in the record, although a part of the drop took them.
+/// The record contains the values that the batch put, even though a partial drop deleted them.
 #[test]
 fn a_part_keeps_the_values_of_its_batch() {
     let (_, database) = filled(100);

@@ -2,16 +2,6 @@
 //!
 //! Each operation validates its arguments, changes the B+tree, and logs itself for the record. Before an operation
 //! replaces or deletes a value that this batch wrote, it saves that value: see `operations.rs`.
-//!
-//! Multi-value trees in a batch, and in a snapshot: see [`crate::tree::btree::multi`].
-//!
-//! Dropping a tree in more than one transaction.
-//!
-//! Every page that a batch frees becomes a version on every node when the record is applied, so a batch may free no more
-//! than 32 GiB of them, and a larger tree cannot be dropped at once. Nor should one that is much smaller, where others
-//! wait for their commits: to free a page it must be known, so the whole tree is walked. In parts, each transaction takes
-//! so many pages off the front of the tree, and the last one drops what is left. In between the tree is there, and
-//! shorter.
 
 use std::ops::Bound;
 
@@ -21,15 +11,13 @@ use super::batch::Batch;
 use super::error::BatchError;
 use super::in_place::{Reserved, WriteCursor};
 use super::operations::{Pending, PendingValue};
-use super::pages::BatchPages;
-use super::trees::OpenTrees;
 use crate::store::ops::OperationKind;
 use crate::tree::btree::multi::{self, Keys};
-use crate::tree::btree::{self, Appended, Edge, MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind, TreeState};
+use crate::tree::btree::{self, Appended, MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind, TreeState};
 use crate::tree::page::PAGE_BYTES;
 
 impl Batch {
-    /// Makes an empty tree; `false` if it was there.
+    /// Creates an empty plain tree. Returns `false` if it already exists.
     ///
     /// # Errors
     /// [`BatchError::ManyValues`] if there is a multi-value tree of this name.
@@ -37,7 +25,7 @@ impl Batch {
         self.create(tree, TreeKind::Plain)
     }
 
-    pub(super) fn create(&mut self, tree: &str, kind: TreeKind) -> Result<bool, BatchError> {
+    fn create(&mut self, tree: &str, kind: TreeKind) -> Result<bool, BatchError> {
         let state = self.trees.open(&self.pages, tree)?;
         if let Some(state) = state {
             return if state.kind == kind { Ok(false) } else { Err(BatchError::other_kind(state.kind, tree)) };
@@ -47,23 +35,23 @@ impl Batch {
             TreeKind::Plain => OperationKind::CreateTree,
             TreeKind::Multi => OperationKind::CreateMultiTree,
         };
-        self.note(operation, tree, &[], PendingValue::None)?;
+        self.log(operation, tree, &[], PendingValue::None)?;
         Ok(true)
     }
 
-    /// Drops a tree with all its entries; `false` if it was not there.
+    /// Drops a tree with all its entries. Returns `false` if it does not exist.
     pub fn drop_tree(&mut self, tree: &str) -> Result<bool, BatchError> {
-        // Before it is walked: one that is too large would be walked for nothing.
-        let pages = self.trees.look(&self.pages, tree)?.map_or(0, |state| state.pages);
+        // Check the limit first, to avoid traversing a tree that is too large.
+        let pages = self.trees.get(&self.pages, tree)?.map_or(0, |state| state.pages);
         self.pages.may_free(pages)?;
         self.keep_values(tree, Bound::Unbounded, Bound::Unbounded)?;
         let Some(mut state) = self.trees.open(&self.pages, tree)?.take() else { return Ok(false) };
         btree::destroy(&mut self.pages, &mut state)?;
-        self.note(OperationKind::DropTree, tree, &[], PendingValue::None)?;
+        self.log(OperationKind::DropTree, tree, &[], PendingValue::None)?;
         Ok(true)
     }
 
-    /// Renames a tree; `false` if there is none of the old name.
+    /// Renames a tree. Returns `false` if it does not exist.
     pub fn rename_tree(&mut self, tree: &str, new_name: &str) -> Result<bool, BatchError> {
         if self.trees.open(&self.pages, new_name)?.is_some() {
             return Err(BatchError::TreeExists(new_name.to_owned()));
@@ -71,70 +59,36 @@ impl Batch {
         self.keep_values(tree, Bound::Unbounded, Bound::Unbounded)?;
         let Some(state) = self.trees.open(&self.pages, tree)?.take() else { return Ok(false) };
         *self.trees.open(&self.pages, new_name)? = Some(state);
-        self.note(OperationKind::RenameTree, tree, &[], PendingValue::Inline(new_name.as_bytes().to_vec()))?;
+        self.log(OperationKind::RenameTree, tree, &[], PendingValue::Inline(new_name.as_bytes().to_vec()))?;
         Ok(true)
     }
 
-    pub(super) fn tree_mut<'a>(
-        trees: &'a mut OpenTrees,
-        pages: &BatchPages,
-        tree: &str,
-    ) -> Result<&'a mut TreeState, BatchError> {
-        trees.open(pages, tree)?.as_mut().ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))
-    }
-
-    /// A plain tree, to put into.
-    fn plain_at_edge<'a>(
-        trees: &'a mut OpenTrees,
-        pages: &BatchPages,
-        tree: &str,
-    ) -> Result<(&'a mut TreeState, &'a mut Edge), BatchError> {
-        let (state, edge) = trees.open_at_edge(pages, tree)?;
-        let state = state.as_mut().ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
-        if state.kind == TreeKind::Plain { Ok((state, edge)) } else { Err(BatchError::other_kind(state.kind, tree)) }
-    }
-
-    /// A plain tree, to change.
-    pub(super) fn plain_mut<'a>(
-        trees: &'a mut OpenTrees,
-        pages: &BatchPages,
-        tree: &str,
-    ) -> Result<&'a mut TreeState, BatchError> {
-        let state = Self::tree_mut(trees, pages, tree)?;
-        if state.kind == TreeKind::Plain { Ok(state) } else { Err(BatchError::other_kind(state.kind, tree)) }
-    }
-
-    /// Writes a key; the version of what it replaces.
+    /// Inserts or replaces an entry. Returns the version of the replaced entry.
     pub fn put(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<Option<TxnId>, BatchError> {
         check_key(key)?;
         if value.len() > MAX_VALUE_BYTES {
             return Err(BatchError::ValueLength(value.len()));
         }
         let version = self.last_txn.next();
-        let appended = self.append(tree, key, value, version)?;
-        // No operation of the batch has its value in the tree under a key that is above all others.
+        let (state, edge) = self.trees.for_put(&self.pages, tree)?;
+        let appended = btree::append(&mut self.pages, state, edge, key, value, version)?;
+        // A key above all others is new, so there is no earlier value to save.
         if appended == Appended::NotAtEdge {
             self.keep_value(tree, key)?;
         }
         let (previous, place) = if let Appended::Done(place) = appended {
             (None, Some(place))
         } else {
-            let (state, edge) = Self::plain_at_edge(&mut self.trees, &self.pages, tree)?;
-            let put = btree::insert_minding(&mut self.pages, state, edge, key, value, version)?;
+            let (state, edge) = self.trees.for_put(&self.pages, tree)?;
+            let put = btree::insert_with_last_leaf(&mut self.pages, state, edge, key, value, version)?;
             (put.previous, put.place)
         };
-        self.note(OperationKind::Put, tree, key, PendingValue::InTree(place))?;
+        self.log(OperationKind::Put, tree, key, PendingValue::InTree(place))?;
         Ok(previous)
     }
 
-    /// Writes a key that is above all others of its tree, if it is known to be one.
-    fn append(&mut self, tree: &str, key: &[u8], value: &[u8], version: TxnId) -> Result<Appended, BatchError> {
-        let (state, edge) = Self::plain_at_edge(&mut self.trees, &self.pages, tree)?;
-        Ok(btree::append(&mut self.pages, state, edge, key, value, version)?)
-    }
-
-    /// Writes a key with a value of `length` bytes, all of them zero, and returns where to fill them in: a serialiser can
-    /// write into the pages themselves. The value counts as put, filled or not.
+    /// Puts a value of `length` zero bytes and returns a writer for it, so that a serialiser can write directly into
+    /// the pages. The put takes effect whether or not the value is filled.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -145,7 +99,7 @@ impl Batch {
     /// database.write(|txn| {
     ///     txn.create_tree("birds")?;
     ///     let mut value = txn.put_reserved("birds", b"heron", 12)?;
-    ///     write!(value, "grey").expect("there is room");
+    ///     write!(value, "grey").expect("it fits");
     ///     Ok(())
     /// })?;
     /// let snapshot = database.read();
@@ -161,53 +115,51 @@ impl Batch {
         }
         self.keep_value(tree, key)?;
         let version = self.last_txn.next();
-        let state = Self::plain_mut(&mut self.trees, &self.pages, tree)?;
+        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Plain))?;
         let previous = btree::reserve(&mut self.pages, state, key, length, version)?;
-        let (_, place) = btree::locate(&self.pages, state, key)?.expect("it was put just now");
-        self.note(OperationKind::Put, tree, key, PendingValue::InTree(None))?;
+        let (_, place) = btree::locate(&self.pages, state, key)?.expect("just inserted");
+        self.log(OperationKind::Put, tree, key, PendingValue::InTree(None))?;
         Ok(Reserved { pages: &mut self.pages, place, previous, filled: 0, length })
     }
 
-    /// A cursor that changes the tree while it walks; standing nowhere.
+    /// Returns an unpositioned cursor that can change the tree.
     ///
     /// # Errors
     /// If there is no tree of this name.
     pub fn cursor_mut(&mut self, tree: &str) -> Result<WriteCursor<'_>, BatchError> {
-        if !self.tree_exists(tree)? {
-            return Err(BatchError::NoSuchTree(tree.to_owned()));
-        }
+        self.tree(tree)?;
         Ok(WriteCursor::new(self, tree))
     }
 
-    /// Deletes a key, in a multi-value tree with all its values; the version of what it deletes, `None` if it was not
-    /// there.
+    /// Deletes a key with all its values. Returns the version of the deleted entry, or `None` if the key does not
+    /// exist.
     pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<Option<TxnId>, BatchError> {
         check_key(key)?;
         self.keep_value(tree, key)?;
-        let state = Self::tree_mut(&mut self.trees, &self.pages, tree)?;
+        let state = self.trees.existing(&self.pages, tree, None)?;
         let previous = btree::remove(&mut self.pages, state, key)?;
         if previous.is_some() {
-            self.note(OperationKind::Delete, tree, key, PendingValue::None)?;
+            self.log(OperationKind::Delete, tree, key, PendingValue::None)?;
         }
         Ok(previous)
     }
 
-    /// Deletes the keys of a range; how many there were. A bound may be empty, but no longer than a key.
+    /// Deletes the keys in a range and returns their number. A bound may be empty, but not longer than a key.
     pub fn delete_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
         check_bounds(start, end)?;
         self.keep_values(tree, start, end)?;
-        let state = Self::tree_mut(&mut self.trees, &self.pages, tree)?;
+        let state = self.trees.existing(&self.pages, tree, None)?;
         let deleted = btree::remove_range(&mut self.pages, state, start, end)?;
         if deleted > 0 {
-            self.note_deleted_range(tree, start, end)?;
+            self.log_deleted_range(tree, start, end)?;
         }
         Ok(deleted)
     }
 
-    /// Deletes the first part of a range: at most `keys` keys, and about as many as own `pages` pages of 8 KiB; at least one.
-    /// Returns how many there were, and the key at which the rest of the range begins, if there is a rest.
+    /// Deletes the first part of a range: at least one key, at most `keys` keys, and about `pages` pages of 8 KiB.
+    /// Returns the number of deleted keys, and the first remaining key of the range, if any.
     ///
-    /// A range of any size is deleted by a transaction for each part, so that no other one waits for long:
+    /// Use one transaction per part to delete a range of any size without blocking other writers for long:
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -235,13 +187,13 @@ impl Batch {
         pages: u64,
     ) -> Result<(u64, Option<Vec<u8>>), BatchError> {
         check_bounds(start, end)?;
-        let state = self.trees.look(&self.pages, tree)?.ok_or_else(|| BatchError::NoSuchTree(tree.to_owned()))?;
+        let state = self.tree(tree)?.state;
         let rest = btree::first_part(&self.pages, &state, start, end, keys, pages)?.next;
         let deleted = self.delete_range(tree, start, rest.as_deref().map_or(end, Bound::Excluded))?;
         Ok((deleted, rest))
     }
 
-    /// Makes an empty multi-value tree; `false` if it was there.
+    /// Creates an empty multi-value tree. Returns `false` if it already exists.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -252,7 +204,7 @@ impl Batch {
     ///     txn.add("seen at", b"heron", b"lake")?;
     ///     txn.add("seen at", b"heron", b"brook")?;
     ///     txn.add("seen at", b"swift", b"tower")?;
-    ///     assert!(!txn.add("seen at", b"swift", b"tower")?, "it is there already");
+    ///     assert!(!txn.add("seen at", b"swift", b"tower")?, "a duplicate");
     ///     txn.remove_value("seen at", b"swift", b"tower").map(drop)
     /// })?;
     /// let snapshot = database.read();
@@ -268,25 +220,25 @@ impl Batch {
         self.create(tree, TreeKind::Multi)
     }
 
-    /// Adds a value under a key; `false` if it was there.
+    /// Adds a value to a key. Returns `false` if the key already has this value.
     ///
     /// # Errors
-    /// [`BatchError::OneValue`] if the tree is a plain one. [`BatchError::SortedValueLength`]: values are sorted as keys
-    /// are, and are no longer than those.
+    /// [`BatchError::OneValue`] if the tree is plain. [`BatchError::SortedValueLength`] if the value is empty or longer
+    /// than a key may be.
     pub fn add(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, BatchError> {
         check_key(key)?;
         check_value(value)?;
         let version = self.last_txn.next();
-        let state = multi_mut(&mut self.trees, &self.pages, tree)?;
+        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Multi))?;
         let added = multi::add(&mut self.pages, state, key, value, version)?;
         if added {
-            self.note(OperationKind::AddValue, tree, key, PendingValue::Inline(value.to_vec()))?;
+            self.log(OperationKind::AddValue, tree, key, PendingValue::Inline(value.to_vec()))?;
         }
         Ok(added)
     }
 
-    /// Removes a value, and with the last one its key; `false` if it was not there. All values of a key go with
-    /// [`Self::delete`].
+    /// Removes a value, and the key with its last value. Returns `false` if the value does not exist. [`Self::delete`]
+    /// removes all values of a key.
     ///
     /// # Errors
     /// As [`Self::add`].
@@ -294,19 +246,19 @@ impl Batch {
         check_key(key)?;
         check_value(value)?;
         let version = self.last_txn.next();
-        let state = multi_mut(&mut self.trees, &self.pages, tree)?;
+        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Multi))?;
         let removed = multi::remove_value(&mut self.pages, state, key, value, version)?;
         if removed {
-            self.note(OperationKind::RemoveValue, tree, key, PendingValue::Inline(value.to_vec()))?;
+            self.log(OperationKind::RemoveValue, tree, key, PendingValue::Inline(value.to_vec()))?;
         }
         Ok(removed)
     }
 
-    /// Removes the values of a key between two bounds; how many there were. A bound may be empty, but no longer than a value.
-    /// So a key with more values than a transaction may remove is emptied in parts.
+    /// Removes the values of a key between two bounds and returns their number. Use it to empty a very large key in
+    /// several transactions. A bound may be empty, but not longer than a value.
     ///
     /// # Errors
-    /// [`BatchError::OneValue`] if the tree is a plain one.
+    /// [`BatchError::OneValue`] if the tree is plain.
     pub fn remove_values(
         &mut self,
         tree: &str,
@@ -318,13 +270,13 @@ impl Batch {
         check_bounds(start, end)?;
         let removed = self.take_values(tree, key, start, end)?;
         if removed > 0 {
-            self.note_removed_values(tree, key, start, end)?;
+            self.log_removed_values(tree, key, start, end)?;
         }
         Ok(removed)
     }
 
-    /// Removes values, and leaves it to the caller to say so.
-    pub(super) fn take_values(
+    /// Removes values without logging the operation.
+    fn take_values(
         &mut self,
         tree: &str,
         key: &[u8],
@@ -332,11 +284,11 @@ impl Batch {
         end: Bound<&[u8]>,
     ) -> Result<u64, BatchError> {
         let version = self.last_txn.next();
-        let state = multi_mut(&mut self.trees, &self.pages, tree)?;
+        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Multi))?;
         Ok(multi::remove_values(&mut self.pages, state, key, start, end, version)?)
     }
 
-    pub(super) fn note_removed_values(
+    fn log_removed_values(
         &mut self,
         tree: &str,
         key: &[u8],
@@ -346,12 +298,14 @@ impl Batch {
         let (start, bounds) = encode_range(start, end);
         let start_bytes = u16::try_from(start.len()).expect("no longer than a key").to_le_bytes();
         let range = [&bounds[..1], &start_bytes, &start, &bounds[1..]].concat();
-        self.note(OperationKind::RemoveValues, tree, key, PendingValue::Inline(range))
+        self.log(OperationKind::RemoveValues, tree, key, PendingValue::Inline(range))
     }
 
-    /// Takes entries off the front of a tree until at least `pages` pages are free, and drops the tree when none is left.
-    /// It frees no more than `pages` and what the entries of one leaf hold (in a multi-value tree, little more than `pages`),
-    /// unless the tree has no more than `pages`.
+    /// Deletes entries from the front of a tree until at least `pages` pages are free, and drops the tree once it is
+    /// empty. A call exceeds `pages` by at most the pages that the entries of one leaf own.
+    ///
+    /// Use it for large trees. A batch frees at most 32 GiB, and [`Self::drop_tree`] traverses the whole tree while
+    /// other writers wait. Between the calls, readers see a shorter tree.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -371,7 +325,7 @@ impl Batch {
     /// # }
     /// ```
     pub fn drop_tree_part(&mut self, tree: &str, pages: u64) -> Result<DropProgress, BatchError> {
-        let Some(state) = self.trees.look(&self.pages, tree)? else { return Ok(DropProgress::NoSuchTree) };
+        let Some(state) = self.trees.get(&self.pages, tree)? else { return Ok(DropProgress::NoSuchTree) };
         let goal = state.pages.saturating_sub(pages.max(1));
         let left = match state.kind {
             _ if goal == 0 => 0,
@@ -385,30 +339,30 @@ impl Batch {
         Ok(DropProgress::Dropped)
     }
 
-    /// Takes leaves off the front of a tree until no more than `goal` pages are left, or one leaf; how many are left.
+    /// Removes leading leaves until at most `goal` pages or one leaf remain. Returns the remaining page count.
     fn shorten(&mut self, tree: &str, state: &TreeState, goal: u64) -> Result<u64, BatchError> {
         let (mut left, mut gone) = (state.pages, None);
         while left > goal {
-            let state = self.trees.look(&self.pages, tree)?.expect("looked at just now");
-            let Some(end) = btree::key_behind_leaf(&self.pages, &state, &[])? else { break };
+            let state = self.tree(tree)?.state;
+            let Some(end) = btree::key_after_leaf(&self.pages, &state, &[])? else { break };
             self.keep_values(tree, Bound::Unbounded, Bound::Excluded(&end))?;
-            let state = Self::tree_mut(&mut self.trees, &self.pages, tree)?;
+            let state = self.trees.existing(&self.pages, tree, None)?;
             btree::remove_range(&mut self.pages, state, Bound::Unbounded, Bound::Excluded(&end))?;
             left = state.pages;
             gone = Some(end);
         }
         if let Some(end) = &gone {
-            self.note_deleted_range(tree, Bound::Unbounded, Bound::Excluded(end))?;
+            self.log_deleted_range(tree, Bound::Unbounded, Bound::Excluded(end))?;
         }
         Ok(left)
     }
 
-    /// As [`Self::shorten`], key by key, since one key may own any number of pages: of a tree of values with more pages than
-    /// are to go, leaves are taken off the front.
+    /// Like [`Self::shorten`], but key by key, because one key may own any number of pages. A tree of values that
+    /// exceeds the budget loses only its leading leaves.
     fn shorten_multi(&mut self, tree: &str, state: &TreeState, goal: u64) -> Result<u64, BatchError> {
         let (mut left, mut gone, mut part) = (state.pages, None, None);
         while left > goal {
-            let state = self.trees.look(&self.pages, tree)?.expect("looked at just now");
+            let state = self.tree(tree)?.state;
             let key = {
                 let mut keys = Keys::new(&self.pages, state);
                 if !keys.first()? {
@@ -422,30 +376,25 @@ impl Batch {
                     part = Some((key, end));
                 }
                 _ => {
-                    let state = Self::tree_mut(&mut self.trees, &self.pages, tree)?;
+                    let state = self.trees.existing(&self.pages, tree, None)?;
                     btree::remove(&mut self.pages, state, &key)?;
                     (gone, part) = (Some(key), None);
                 }
             }
-            left = self.trees.look(&self.pages, tree)?.expect("looked at just now").pages;
+            left = self.tree(tree)?.state.pages;
         }
         if let Some(key) = &gone {
-            self.note_deleted_range(tree, Bound::Unbounded, Bound::Included(key))?;
+            self.log_deleted_range(tree, Bound::Unbounded, Bound::Included(key))?;
         }
         if let Some((key, end)) = &part {
-            self.note_removed_values(tree, key, Bound::Unbounded, Bound::Excluded(end))?;
+            self.log_removed_values(tree, key, Bound::Unbounded, Bound::Excluded(end))?;
         }
         Ok(left)
     }
 
-    pub(super) fn note(
-        &mut self,
-        kind: OperationKind,
-        tree: &str,
-        key: &[u8],
-        value: PendingValue,
-    ) -> Result<(), BatchError> {
-        let named = self.names.place_of(tree).ok_or(BatchError::TooManyTrees)?;
+    /// Adds an operation to the record's list, and marks the transaction as changed.
+    fn log(&mut self, kind: OperationKind, tree: &str, key: &[u8], value: PendingValue) -> Result<(), BatchError> {
+        let named = self.names.index_of(tree).ok_or(BatchError::TooManyTrees)?;
         let open = self.open.as_mut().expect("operations run in a transaction");
         open.changed = true;
         let inline = if let PendingValue::Inline(bytes) = &value { bytes.len() } else { 0 };
@@ -455,38 +404,33 @@ impl Batch {
         Ok(())
     }
 
-    pub(super) fn note_deleted_range(
-        &mut self,
-        tree: &str,
-        start: Bound<&[u8]>,
-        end: Bound<&[u8]>,
-    ) -> Result<(), BatchError> {
+    fn log_deleted_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
         let (first, bounds) = encode_range(start, end);
-        self.note(OperationKind::DeleteRange, tree, &first, PendingValue::Inline(bounds))
+        self.log(OperationKind::DeleteRange, tree, &first, PendingValue::Inline(bounds))
     }
 
-    /// Before a key changes again: an earlier operation of this batch on it keeps its value itself.
-    pub(super) fn keep_value(&mut self, tree: &str, key: &[u8]) -> Result<(), BatchError> {
+    /// Call before changing a key. If this batch wrote its current value, copies the value into that operation.
+    fn keep_value(&mut self, tree: &str, key: &[u8]) -> Result<(), BatchError> {
         let Some(tree) = self.names.find(tree) else { return Ok(()) };
-        let Some(place) = self.in_tree.take(&self.operations, tree, key) else { return Ok(()) };
+        let Some(place) = self.puts.take(&self.operations, tree, key) else { return Ok(()) };
         self.kept.push(place);
         self.materialise(place)
     }
 
-    /// As [`Self::keep_value`], for every operation in a range.
-    pub(super) fn keep_values(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
+    /// Like [`Self::keep_value`], for a range of keys.
+    fn keep_values(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
         let Some(tree) = self.names.find(tree) else { return Ok(()) };
-        let places = self.in_tree.take_range(&self.operations, tree, start, end);
-        // Noted before one of them fails: going back puts them all back.
+        let places = self.puts.take_range(&self.operations, tree, start, end);
+        // Record them all first, so that a rollback restores them even if a copy fails.
         self.kept.extend(&places);
         places.into_iter().try_for_each(|place| self.materialise(place))
     }
 
     fn materialise(&mut self, place: usize) -> Result<(), BatchError> {
         let pending = &self.operations[place];
-        assert!(matches!(pending.value, PendingValue::InTree(_)), "an operation whose value was taken already");
+        assert!(matches!(pending.value, PendingValue::InTree(_)), "the value was already saved");
         let tree = self.names.get(pending.tree);
-        let entry = self.get(tree, &pending.key)?.expect("what the batch wrote is there until it changes it");
+        let entry = self.get(tree, &pending.key)?.expect("an unsaved value is still in the tree");
         let bytes = entry.value.to_vec()?;
         self.operation_bytes += bytes.len();
         self.operations[place].value = PendingValue::Inline(bytes);
@@ -494,8 +438,8 @@ impl Batch {
     }
 }
 
-/// A bound may be empty, but no longer than a key.
-pub(super) fn check_bounds(start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
+/// A bound may be empty, but not longer than a key.
+fn check_bounds(start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
     for bound in [start, end] {
         if let Bound::Included(key) | Bound::Excluded(key) = bound
             && key.len() > MAX_KEY_BYTES
@@ -506,15 +450,15 @@ pub(super) fn check_bounds(start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(),
     Ok(())
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), BatchError> {
+fn check_key(key: &[u8]) -> Result<(), BatchError> {
     if key.is_empty() || key.len() > MAX_KEY_BYTES {
         return Err(BatchError::KeyLength(key.len()));
     }
     Ok(())
 }
 
-/// What an operation makes the tree of trees need at the end, in bytes: a name that comes or goes changes a leaf and at
-/// most one beside it.
+/// The record bytes that an operation may add through the tree of trees. Adding or removing a name changes one leaf and
+/// at most one sibling.
 fn in_tree_of_trees(kind: OperationKind) -> usize {
     match kind {
         OperationKind::Put
@@ -528,9 +472,9 @@ fn in_tree_of_trees(kind: OperationKind) -> usize {
     }
 }
 
-/// A range as an operation carries it: the start as its key; in the value, one byte of bounds (1: start excluded,
-/// 2: end excluded, 4: end included, neither: no end) and the end.
-pub(super) fn encode_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+/// Encodes a range as the key and the value of an operation. The key is the start. The value is a flag byte followed by
+/// the end. Flags: 1 = start excluded, 2 = end excluded, 4 = end included; without 2 and 4 the end is unbounded.
+fn encode_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let (start, start_bits) = match start {
         Bound::Included(key) => (key, 0),
         Bound::Excluded(key) => (key, 1),
@@ -546,23 +490,17 @@ pub(super) fn encode_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> (Vec<u8>, 
     (start.to_vec(), bounds)
 }
 
-pub(super) fn check_value(value: &[u8]) -> Result<(), BatchError> {
+fn check_value(value: &[u8]) -> Result<(), BatchError> {
     multi::check_value(value).map_err(|_| BatchError::SortedValueLength(value.len()))
 }
 
-/// A multi-value tree, to change.
-fn multi_mut<'a>(trees: &'a mut OpenTrees, pages: &BatchPages, tree: &str) -> Result<&'a mut TreeState, BatchError> {
-    let state = Batch::tree_mut(trees, pages, tree)?;
-    if state.kind == TreeKind::Multi { Ok(state) } else { Err(BatchError::other_kind(state.kind, tree)) }
-}
-
-/// What [`Batch::drop_tree_part`] did. Exhaustive: there is no fourth way for it to end.
+/// The result of [`Batch::drop_tree_part`]. The enum is exhaustive, because no other outcome is possible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropProgress {
     /// There is no such tree.
     NoSuchTree,
-    /// There are entries left: to be called again, in another transaction.
+    /// Entries remain. Call again in another transaction.
     More,
-    /// The tree is gone.
+    /// The tree was dropped.
     Dropped,
 }

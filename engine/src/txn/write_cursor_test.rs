@@ -1,4 +1,4 @@
-//! A write cursor against a map, with writes through it and beside it.
+//! Compares a write cursor with a map, with writes through the cursor and through the batch.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,10 +10,10 @@ use proptest::prelude::*;
 use super::{Batch, BatchError, WriteCursor};
 use crate::engine::rig_test::{commit, contents, create};
 
-type Map = BTreeMap<Vec<u8>, Vec<u8>>;
+type CursorModel = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum CursorStep {
     First,
     Last,
     Seek(u16),
@@ -27,92 +27,102 @@ enum Step {
     DeleteRangeBeside(u16, u16),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = CursorStep> {
     prop_oneof![
-        1 => Just(Step::First),
-        1 => Just(Step::Last),
-        3 => (0..400_u16).prop_map(Step::Seek),
-        3 => (0..400_u16).prop_map(Step::SeekBack),
-        12 => Just(Step::Next),
-        12 => Just(Step::Previous),
-        6 => (any::<u8>(), 0..3_000_usize).prop_map(|(byte, bytes)| Step::Put(byte, bytes)),
-        8 => Just(Step::Delete),
-        6 => (0..400_u16, 0..600_usize).prop_map(|(key, bytes)| Step::PutBeside(key, bytes)),
-        4 => (0..400_u16).prop_map(Step::DeleteBeside),
-        1 => (0..400_u16, 0..60_u16).prop_map(|(key, count)| Step::DeleteRangeBeside(key, count)),
+        1 => Just(CursorStep::First),
+        1 => Just(CursorStep::Last),
+        3 => (0..400_u16).prop_map(CursorStep::Seek),
+        3 => (0..400_u16).prop_map(CursorStep::SeekBack),
+        12 => Just(CursorStep::Next),
+        12 => Just(CursorStep::Previous),
+        6 => (any::<u8>(), 0..3_000_usize).prop_map(|(byte, bytes)| CursorStep::Put(byte, bytes)),
+        8 => Just(CursorStep::Delete),
+        6 => (0..400_u16, 0..600_usize).prop_map(|(key, bytes)| CursorStep::PutBeside(key, bytes)),
+        4 => (0..400_u16).prop_map(CursorStep::DeleteBeside),
+        1 => (0..400_u16, 0..60_u16).prop_map(|(key, count)| CursorStep::DeleteRangeBeside(key, count)),
     ]
 }
 
-/// Where the cursor must stand, by the map.
+/// The expected position of the cursor.
 #[derive(Clone, Debug, PartialEq)]
-enum Standing {
-    Nowhere,
+enum ExpectedPosition {
+    Unpositioned,
     At(Vec<u8>),
     BeforeFirst,
-    BehindLast,
+    AfterLast,
 }
 
 fn key_of(key: u16) -> Vec<u8> {
     key.to_be_bytes().to_vec()
 }
 
-fn above<'m>(map: &'m Map, key: Bound<&[u8]>) -> Option<&'m Vec<u8>> {
+fn above<'m>(map: &'m CursorModel, key: Bound<&[u8]>) -> Option<&'m Vec<u8>> {
     map.range::<[u8], _>((key, Bound::Unbounded)).next().map(|(key, _)| key)
 }
 
-fn below<'m>(map: &'m Map, key: Bound<&[u8]>) -> Option<&'m Vec<u8>> {
+fn below<'m>(map: &'m CursorModel, key: Bound<&[u8]>) -> Option<&'m Vec<u8>> {
     map.range::<[u8], _>((Bound::Unbounded, key)).next_back().map(|(key, _)| key)
 }
 
-/// Moves the model; where it then stands.
-fn moved(map: &Map, standing: &Standing, step: &Step) -> Standing {
-    let ahead = |key: Option<&Vec<u8>>| key.cloned().map_or(Standing::BehindLast, Standing::At);
-    let back = |key: Option<&Vec<u8>>| key.cloned().map_or(Standing::BeforeFirst, Standing::At);
-    match (step, standing) {
-        (Step::First, _) | (Step::Next, Standing::Nowhere | Standing::BeforeFirst) => ahead(map.keys().next()),
-        (Step::Last, _) | (Step::Previous, Standing::Nowhere | Standing::BehindLast) => back(map.keys().next_back()),
-        (Step::Seek(key), _) => ahead(above(map, Bound::Included(&key_of(*key)))),
-        (Step::SeekBack(key), _) => back(below(map, Bound::Included(&key_of(*key)))),
-        (Step::Next, Standing::At(key)) => ahead(above(map, Bound::Excluded(key))),
-        (Step::Previous, Standing::At(key)) => back(below(map, Bound::Excluded(key))),
-        (_, standing) => standing.clone(),
+/// The position of the model after a step.
+fn moved(map: &CursorModel, position: &ExpectedPosition, step: &CursorStep) -> ExpectedPosition {
+    let ahead = |key: Option<&Vec<u8>>| key.cloned().map_or(ExpectedPosition::AfterLast, ExpectedPosition::At);
+    let back = |key: Option<&Vec<u8>>| key.cloned().map_or(ExpectedPosition::BeforeFirst, ExpectedPosition::At);
+    match (step, position) {
+        (CursorStep::First, _) | (CursorStep::Next, ExpectedPosition::Unpositioned | ExpectedPosition::BeforeFirst) => {
+            ahead(map.keys().next())
+        }
+        (CursorStep::Last, _)
+        | (CursorStep::Previous, ExpectedPosition::Unpositioned | ExpectedPosition::AfterLast) => {
+            back(map.keys().next_back())
+        }
+        (CursorStep::Seek(key), _) => ahead(above(map, Bound::Included(&key_of(*key)))),
+        (CursorStep::SeekBack(key), _) => back(below(map, Bound::Included(&key_of(*key)))),
+        (CursorStep::Next, ExpectedPosition::At(key)) => ahead(above(map, Bound::Excluded(key))),
+        (CursorStep::Previous, ExpectedPosition::At(key)) => back(below(map, Bound::Excluded(key))),
+        (_, position) => position.clone(),
     }
 }
 
-fn take(cursor: &mut WriteCursor<'_>, map: &mut Map, standing: &mut Standing, step: &Step) -> Result<(), BatchError> {
-    *standing = moved(map, standing, step);
+fn take(
+    cursor: &mut WriteCursor<'_>,
+    map: &mut CursorModel,
+    position: &mut ExpectedPosition,
+    step: &CursorStep,
+) -> Result<(), BatchError> {
+    *position = moved(map, position, step);
     let there = match step {
-        Step::First => Some(cursor.first()?),
-        Step::Last => Some(cursor.last()?),
-        Step::Seek(key) => Some(cursor.seek(&key_of(*key))?),
-        Step::SeekBack(key) => Some(cursor.seek_back(&key_of(*key))?),
-        Step::Next => Some(cursor.next()?),
-        Step::Previous => Some(cursor.previous()?),
-        Step::Put(byte, bytes) => {
-            if let Standing::At(key) = &*standing {
+        CursorStep::First => Some(cursor.first()?),
+        CursorStep::Last => Some(cursor.last()?),
+        CursorStep::Seek(key) => Some(cursor.seek(&key_of(*key))?),
+        CursorStep::SeekBack(key) => Some(cursor.seek_back(&key_of(*key))?),
+        CursorStep::Next => Some(cursor.next()?),
+        CursorStep::Previous => Some(cursor.previous()?),
+        CursorStep::Put(byte, bytes) => {
+            if let ExpectedPosition::At(key) = &*position {
                 let value = vec![*byte; *bytes];
                 let replaced = cursor.put(&value)?.is_some();
                 assert_eq!(replaced, map.insert(key.clone(), value).is_some());
             }
             None
         }
-        Step::Delete => {
+        CursorStep::Delete => {
             let deleted = cursor.delete()?.is_some();
-            let there = if let Standing::At(key) = &*standing { map.remove(key).is_some() } else { false };
+            let there = if let ExpectedPosition::At(key) = &*position { map.remove(key).is_some() } else { false };
             assert_eq!(deleted, there);
             None
         }
-        Step::PutBeside(key, bytes) => {
+        CursorStep::PutBeside(key, bytes) => {
             cursor.batch().put("t", &key_of(*key), &vec![9; *bytes])?;
             map.insert(key_of(*key), vec![9; *bytes]);
             None
         }
-        Step::DeleteBeside(key) => {
+        CursorStep::DeleteBeside(key) => {
             let deleted = cursor.batch().delete("t", &key_of(*key))?.is_some();
             assert_eq!(deleted, map.remove(&key_of(*key)).is_some());
             None
         }
-        Step::DeleteRangeBeside(key, count) => {
+        CursorStep::DeleteRangeBeside(key, count) => {
             let (start, end) = (key_of(*key), key_of(key + count));
             let counted = cursor.batch().count_range("t", Bound::Included(&start), Bound::Excluded(&end))?;
             let gone = cursor.batch().delete_range("t", Bound::Included(&start), Bound::Excluded(&end))?;
@@ -122,7 +132,7 @@ fn take(cursor: &mut WriteCursor<'_>, map: &mut Map, standing: &mut Standing, st
             None
         }
     };
-    let at = if let Standing::At(key) = &*standing { Some(key.as_slice()) } else { None };
+    let at = if let ExpectedPosition::At(key) = &*position { Some(key.as_slice()) } else { None };
     assert_eq!(cursor.key(), at);
     assert!(there.is_none_or(|there| there == at.is_some()));
     let found = cursor.entry()?.map(|entry| entry.value.to_vec()).transpose()?;
@@ -130,7 +140,7 @@ fn take(cursor: &mut WriteCursor<'_>, map: &mut Map, standing: &mut Standing, st
     Ok(())
 }
 
-fn filled(batch: &mut Batch, map: &mut Map) {
+fn filled(batch: &mut Batch, map: &mut CursorModel) {
     batch.create_tree("t").unwrap();
     for key in (0..400_u16).step_by(2) {
         batch.put("t", &key_of(key), &[7; 150]).unwrap();
@@ -146,12 +156,12 @@ proptest! {
         let home = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let engine = create(&disk, home.path(), 1);
-        let mut map = Map::new();
+        let mut map = CursorModel::new();
         commit(&engine, |batch| {
             filled(batch, &mut map);
-            let (mut cursor, mut standing) = (batch.cursor_mut("t").unwrap(), Standing::Nowhere);
+            let (mut cursor, mut position) = (batch.cursor_mut("t").unwrap(), ExpectedPosition::Unpositioned);
             for step in &steps {
-                take(&mut cursor, &mut map, &mut standing, step).unwrap();
+                take(&mut cursor, &mut map, &mut position, step).unwrap();
             }
         });
         assert_eq!(contents(&engine, "t"), map);
@@ -159,12 +169,12 @@ proptest! {
 }
 
 #[test]
-fn deleting_while_walking_meets_each_entry_once() {
+fn deleting_during_a_scan_visits_each_entry_once() {
     for back in [false, true] {
         let home = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let engine = create(&disk, home.path(), 1);
-        let mut map = Map::new();
+        let mut map = CursorModel::new();
         commit(&engine, |batch| {
             filled(batch, &mut map);
             let mut cursor = batch.cursor_mut("t").unwrap();
@@ -186,7 +196,7 @@ fn deleting_while_walking_meets_each_entry_once() {
 }
 
 #[test]
-fn there_is_no_write_cursor_over_a_tree_that_is_not_there() {
+fn a_write_cursor_needs_an_existing_tree() {
     let home = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);

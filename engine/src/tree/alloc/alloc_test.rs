@@ -1,4 +1,4 @@
-//! The allocator against a set of page numbers, across groups, and its derived state against a fresh load.
+//! Compares the allocator with a set of page numbers, and its summaries with a fresh load.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -44,15 +44,15 @@ impl BitmapPages for Bitmaps {
     }
 }
 
-/// An allocator with what it should have given out.
-struct World {
+/// An allocator, and a model of its allocated pages.
+struct AllocatorModel {
     pages: Bitmaps,
     page_count: u32,
     allocator: Allocator,
     taken: BTreeSet<u32>,
 }
 
-impl World {
+impl AllocatorModel {
     fn new() -> Self {
         let (mut pages, mut page_count) = (Bitmaps::default(), 0);
         let allocator = Allocator::create(&mut pages, &mut page_count).unwrap();
@@ -65,7 +65,7 @@ impl World {
         for page in first..first + count {
             assert!(page >= 2 && page < self.page_count && !is_bitmap_page(PageNumber(page)), "page {page}");
             assert_eq!(bitmap_page_of(PageNumber(page)), bitmap_page_of(PageNumber(first)));
-            assert!(self.taken.insert(page), "page {page} was given out twice");
+            assert!(self.taken.insert(page), "page {page} was allocated twice");
         }
         first
     }
@@ -101,63 +101,63 @@ impl World {
 
 #[test]
 fn growth_is_exact_and_holes_are_filled_from_below() {
-    let mut world = World::new();
-    assert_eq!((world.allocate(1), world.page_count), (2, 3));
-    assert_eq!((world.allocate(10), world.page_count), (3, 13));
-    assert_eq!((world.allocate(1), world.page_count), (13, 14));
-    world.free(3, 10);
-    assert_eq!(world.allocator.free_pages(), 10);
-    assert_eq!(world.allocate(4), 3);
-    assert_eq!((world.allocate(7), world.page_count), (14, 21));
-    assert_eq!(world.allocate(6), 7);
-    world.free(14, 7);
+    let mut model = AllocatorModel::new();
+    assert_eq!((model.allocate(1), model.page_count), (2, 3));
+    assert_eq!((model.allocate(10), model.page_count), (3, 13));
+    assert_eq!((model.allocate(1), model.page_count), (13, 14));
+    model.free(3, 10);
+    assert_eq!(model.allocator.free_pages(), 10);
+    assert_eq!(model.allocate(4), 3);
+    assert_eq!((model.allocate(7), model.page_count), (14, 21));
+    assert_eq!(model.allocate(6), 7);
+    model.free(14, 7);
     // The free end of the file is used, and the file grows by what is missing.
-    assert_eq!((world.allocate(9), world.page_count), (14, 23));
-    world.check();
+    assert_eq!((model.allocate(9), model.page_count), (14, 23));
+    model.check();
 }
 
 #[test]
 fn runs_do_not_cross_groups() {
-    let mut world = World::new();
-    assert_eq!(world.allocate(MAX_RUN_PAGES), 2);
-    assert_eq!(world.page_count, B);
-    assert_eq!((world.allocate(1), world.page_count), (B + 1, B + 2));
-    assert_eq!((world.allocate(B - 20), world.page_count), (B + 2, 2 * B - 18));
-    // 18 pages are left in the group: one more than that goes to the next.
-    assert_eq!((world.allocate(19), world.page_count), (2 * B + 1, 2 * B + 20));
-    assert_eq!(world.allocate(18), 2 * B - 18);
-    world.check();
+    let mut model = AllocatorModel::new();
+    assert_eq!(model.allocate(MAX_RUN_PAGES), 2);
+    assert_eq!(model.page_count, B);
+    assert_eq!((model.allocate(1), model.page_count), (B + 1, B + 2));
+    assert_eq!((model.allocate(B - 20), model.page_count), (B + 2, 2 * B - 18));
+    // 18 pages are left in the group, so a run of 19 goes to the next group.
+    assert_eq!((model.allocate(19), model.page_count), (2 * B + 1, 2 * B + 20));
+    assert_eq!(model.allocate(18), 2 * B - 18);
+    model.check();
 }
 
 #[test]
-fn the_tail_goes_with_its_bitmap() {
-    let mut world = World::new();
-    let low = world.allocate(1);
-    let big = world.allocate(B - 100);
-    let next = world.allocate(1000);
+fn trimming_an_empty_group_removes_its_bitmap() {
+    let mut model = AllocatorModel::new();
+    let low = model.allocate(1);
+    let big = model.allocate(B - 100);
+    let next = model.allocate(1000);
     assert_eq!(next, B + 1);
-    assert_eq!(world.trim(), 0);
-    world.free(next, 500);
-    assert_eq!(world.trim(), 0, "page {} is in use", world.page_count - 1);
-    world.free(next + 500, 500);
-    let before = world.page_count;
-    assert_eq!(world.trim(), before - (big + B - 100), "the whole group and the free end of the one before");
-    world.check();
-    world.free(big, B - 100);
-    world.free(low, 1);
-    world.trim();
-    assert_eq!((world.page_count, world.allocator.free_pages()), (2, 0));
-    // And it grows again as if nothing had been.
-    assert_eq!(world.allocate(MAX_RUN_PAGES), 2);
-    assert_eq!(world.allocate(1), B + 1);
-    world.check();
+    assert_eq!(model.trim(), 0);
+    model.free(next, 500);
+    assert_eq!(model.trim(), 0, "page {} is in use", model.page_count - 1);
+    model.free(next + 500, 500);
+    let before = model.page_count;
+    assert_eq!(model.trim(), before - (big + B - 100), "the whole group and the free end of the one before");
+    model.check();
+    model.free(big, B - 100);
+    model.free(low, 1);
+    model.trim();
+    assert_eq!((model.page_count, model.allocator.free_pages()), (2, 0));
+    // Allocation works as before.
+    assert_eq!(model.allocate(MAX_RUN_PAGES), 2);
+    assert_eq!(model.allocate(1), B + 1);
+    model.check();
 }
 
 #[test]
 fn choices_depend_on_the_bitmaps_alone() {
     for seed in 0..30_u64 {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut world = World::new();
+        let mut model = AllocatorModel::new();
         let mut runs: Vec<(u32, u32)> = Vec::new();
         for step in 0..300 {
             if random.random_bool(0.55) || runs.is_empty() {
@@ -167,49 +167,49 @@ fn choices_depend_on_the_bitmaps_alone() {
                     8 => random.random_range(40..1027),
                     _ => random.random_range(1000..20_000),
                 };
-                // An allocator that knows only the bitmaps chooses the same place.
-                let (mut pages, mut page_count) = (world.pages.clone(), world.page_count);
+                // A freshly loaded allocator chooses the same pages.
+                let (mut pages, mut page_count) = (model.pages.clone(), model.page_count);
                 let mut fresh = Allocator::load(&pages, page_count).unwrap();
                 let expected = fresh.allocate(&mut pages, &mut page_count, count).unwrap();
-                let first = world.allocate(count);
-                assert_eq!((first, world.page_count), (expected.0, page_count), "seed {seed}, step {step}");
+                let first = model.allocate(count);
+                assert_eq!((first, model.page_count), (expected.0, page_count), "seed {seed}, step {step}");
                 runs.push((first, count));
             } else {
                 let (first, count) = runs.swap_remove(random.random_range(0..runs.len()));
-                world.free(first, count);
+                model.free(first, count);
             }
             if random.random_bool(0.1) {
-                world.trim();
+                model.trim();
             }
         }
-        world.check();
+        model.check();
     }
 }
 
 #[test]
 #[should_panic(expected = "is free already")]
 fn a_page_is_not_freed_twice() {
-    let mut world = World::new();
-    let first = world.allocate(3);
-    let mut page_count = world.page_count;
+    let mut model = AllocatorModel::new();
+    let first = model.allocate(3);
+    let mut page_count = model.page_count;
     for _ in 0..2 {
-        world.allocator.free(&mut world.pages, &mut page_count, PageNumber(first), 1).unwrap();
+        model.allocator.free(&mut model.pages, &mut page_count, PageNumber(first), 1).unwrap();
     }
 }
 
 #[test]
 fn damaged_bitmaps_are_not_loaded() {
-    let mut world = World::new();
-    world.allocate(100);
+    let mut model = AllocatorModel::new();
+    model.allocate(100);
     for (offset, bit) in [(8, 0), (9, 0), (16, 0), (16, 1), (16 + 102 / 8, 102 % 8), (8191, 7)] {
-        let mut pages = world.pages.clone();
+        let mut pages = model.pages.clone();
         pages.page_mut(PageNumber(1)).unwrap().bytes_mut()[offset] ^= 1 << bit;
-        assert!(Allocator::load(&pages, world.page_count).is_err(), "bit {bit} of byte {offset}");
+        assert!(Allocator::load(&pages, model.page_count).is_err(), "bit {bit} of byte {offset}");
     }
 }
 
 /// 100 GB of pages, of which every other one is free.
-fn perforated(page_count: u32) -> World {
+fn perforated(page_count: u32) -> AllocatorModel {
     let mut pages = Bitmaps::default();
     for first in (0..page_count).step_by(B as usize) {
         let number = if first == 0 { PageNumber(1) } else { PageNumber(first) };
@@ -221,63 +221,63 @@ fn perforated(page_count: u32) -> World {
         }
     }
     let allocator = Allocator::load(&pages, page_count).unwrap();
-    World { pages, page_count, allocator, taken: BTreeSet::new() }
+    AllocatorModel { pages, page_count, allocator, taken: BTreeSet::new() }
 }
 
 #[test]
 fn runs_are_found_fast_in_a_hundred_gigabytes_of_single_holes() {
     let page_count = 100_000_000_000_u64.div_ceil(8192) as u32 | 1;
     let groups = u64::from(page_count.div_ceil(B));
-    let mut world = perforated(page_count);
-    let searched = |world: &World| world.allocator.searched_words();
-    // The first search finds out that there is nothing: it looks at everything once.
-    assert_eq!(world.allocate(33), page_count);
-    let first = searched(&world);
+    let mut model = perforated(page_count);
+    let searched = |model: &AllocatorModel| model.allocator.searched_words();
+    // The first search scans every bitmap once, and finds no run.
+    assert_eq!(model.allocate(33), page_count);
+    let first = searched(&model);
     assert!(first <= groups * u64::from(B / 64), "{first} words");
-    // From then on runs are put at the end of the file at once, and single pages into the lowest holes.
+    // Later runs go straight to the end of the file, and single pages into the lowest holes.
     for round in 0..400 {
-        assert_eq!(world.allocate(33), page_count + 33 * (round + 1));
-        assert_eq!(world.allocate(1), 3 + 2 * round);
+        assert_eq!(model.allocate(33), page_count + 33 * (round + 1));
+        assert_eq!(model.allocate(1), 3 + 2 * round);
     }
-    let next = searched(&world) - first;
+    let next = searched(&model) - first;
     assert!(next <= 800 * 4, "{next} words for 800 allocations");
 
-    // Runs that appear anywhere are found, the lowest first, and not looked for where there are none.
+    // Newly freed runs are found lowest first, without scanning the other groups.
     let mut random = StdRng::seed_from_u64(1);
-    let before = searched(&world);
+    let before = searched(&model);
     let mut holes: Vec<u32> = (0..1_000).map(|_| random.random_range(page_count / 32..page_count / 16) * 8).collect();
     holes.sort_unstable();
     holes.dedup();
     holes.retain(|hole| (2..B - 8).contains(&(hole % B)));
     for hole in &holes {
-        world.taken.insert(*hole);
-        world.free(*hole, 1);
+        model.taken.insert(*hole);
+        model.free(*hole, 1);
     }
     for hole in &holes {
-        assert_eq!(world.allocate(3), hole - 1);
+        assert_eq!(model.allocate(3), hole - 1);
     }
-    assert!(world.allocate(3) > page_count);
-    let words = searched(&world) - before;
-    // Each search goes on where the last of its class in the group ended: all of them see a quarter of the file once.
+    assert!(model.allocate(3) > page_count);
+    let words = searched(&model) - before;
+    // Each search resumes where the last one of its class ended, so together they scan a quarter of the file once.
     let once = u64::from(page_count / 4 / 64 + 2 * (B / 64));
     assert!(words <= once + holes.len() as u64 * 16, "{words} words for {}", holes.len());
 }
 
-/// The worst that a stale bound can do: runs that are taken as soon as they appear, one group after the other.
+/// The worst case for a stale bound: in each group, a run is allocated as soon as it is freed.
 #[test]
 fn failed_searches_are_no_more_than_frees() {
     let page_count = 40 * B - 1;
-    let mut world = perforated(page_count);
-    world.allocate(2);
-    let before = world.allocator.searched_words();
+    let mut model = perforated(page_count);
+    model.allocate(2);
+    let before = model.allocator.searched_words();
     let rounds = 400;
     for round in 0..rounds {
         let hole = (round * 7 % 40) * B + 30_000 + 8 * (round / 40);
-        world.taken.insert(hole);
-        world.free(hole, 1);
-        assert_eq!(world.allocate(2), hole - 1);
-        assert_eq!(world.allocate(4) / B, (page_count + 1) / B, "behind all holes");
+        model.taken.insert(hole);
+        model.free(hole, 1);
+        assert_eq!(model.allocate(2), hole - 1);
+        assert_eq!(model.allocate(4) / B, (page_count + 1) / B, "after all holes");
     }
-    let words = world.allocator.searched_words() - before;
+    let words = model.allocator.searched_words() - before;
     assert!(words <= u64::from(rounds) * 2 * u64::from(B / 64), "{words} words");
 }

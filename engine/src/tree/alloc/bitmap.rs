@@ -8,8 +8,8 @@
 //!  +--------+-----+---------+----------------------------------+
 //! ```
 //!
-//! Group g is the pages from g * 65408 on. Its bitmap is its first page; but in group 0 that is the superblock, so
-//! there it is page 1. Superblock and bitmaps count as allocated.
+//! Group g starts at page g * 65408, and its first page is its bitmap. Group 0 starts with the superblock, so its
+//! bitmap is page 1. The superblock and the bitmaps count as allocated.
 
 use std::ops::Range;
 
@@ -17,15 +17,15 @@ use calamus_disk::ids::PageNumber;
 
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page};
 
-/// How many pages one bitmap stands for.
+/// The number of pages that one bitmap covers.
 pub const PAGES_PER_GROUP: u32 = ((PAGE_BYTES - PAGE_HEADER_BYTES) * 8) as u32;
 const _: () = assert!(PAGES_PER_GROUP == 65408 && PAGES_PER_GROUP.is_multiple_of(64));
 
 /// The number of a group of pages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Group(pub(super) u32);
+pub(super) struct PageGroup(pub(super) u32);
 
-impl Group {
+impl PageGroup {
     pub(super) fn of(number: PageNumber) -> Self {
         Self(number.0 / PAGES_PER_GROUP)
     }
@@ -42,16 +42,16 @@ impl Group {
         }
     }
 
-    /// How many pages at its start are the superblock and the bitmap.
+    /// The number of leading pages taken by the superblock and the bitmap.
     pub(super) fn fixed_pages(self) -> u32 {
         if self.0 == 0 { 2 } else { 1 }
     }
 }
 
-/// The bitmap that says whether this page is allocated.
+/// The bitmap page that covers this page.
 #[must_use]
 pub fn bitmap_page_of(number: PageNumber) -> PageNumber {
-    Group::of(number).bitmap_page()
+    PageGroup::of(number).bitmap_page()
 }
 
 /// Whether this page is a bitmap.
@@ -60,7 +60,7 @@ pub fn is_bitmap_page(number: PageNumber) -> bool {
     bitmap_page_of(number) == number
 }
 
-/// Whether `bitmap`, the bitmap of the page's group, says that the page is allocated.
+/// Whether a page is allocated. `bitmap` must be the bitmap of its group.
 #[must_use]
 pub fn is_set(bitmap: &Page, number: PageNumber) -> bool {
     bit(bitmap, number.0 % PAGES_PER_GROUP)
@@ -71,8 +71,7 @@ pub(super) fn bit(bitmap: &Page, index: u32) -> bool {
 }
 
 fn word(bitmap: &Page, index: u32) -> u64 {
-    let start = PAGE_HEADER_BYTES + index as usize * 8;
-    u64::from_le_bytes(bitmap.bytes()[start..start + 8].try_into().expect("8 bytes"))
+    calamus_disk::le::u64_at(bitmap.bytes(), PAGE_HEADER_BYTES + index as usize * 8)
 }
 
 pub(super) fn count_set(bitmap: &Page) -> u32 {
@@ -85,7 +84,7 @@ pub(super) fn highest_set(bitmap: &Page) -> Option<u32> {
     Some(index * 64 + 63 - word(bitmap, index).leading_zeros())
 }
 
-/// Sets or clears bits, all of which must be the other way before.
+/// Sets or clears bits. Panics if a bit already has the new value.
 pub(super) fn flip(bitmap: &mut Page, bits: Range<u32>, to: bool) {
     for index in bits {
         let mask = 1 << (index % 8);
@@ -95,22 +94,22 @@ pub(super) fn flip(bitmap: &mut Page, bits: Range<u32>, to: bool) {
     }
 }
 
-/// What a search for clear bits found.
-pub(super) struct Search {
+/// The result of [`find_clear`].
+pub(super) struct RunSearch {
     /// The start of the first run that is long enough.
     pub(super) found: Option<u32>,
-    /// The start of the first run of at least `note` bits; the end of the group if there is none.
+    /// The start of the first run of at least `note` bits, or else the end of the group.
     pub(super) first_noted: u32,
     /// The longest run seen.
     pub(super) longest: u32,
-    /// How many words were looked at.
+    /// The number of words scanned.
     pub(super) words: u32,
 }
 
-/// Looks for `count` clear bits that follow each other, from bit `from` on. Notes the first run of `note` bits, which
-/// are no more than `count`.
-pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> Search {
-    let mut search = Search { found: None, first_noted: PAGES_PER_GROUP, longest: 0, words: 0 };
+/// Finds `count` consecutive clear bits, starting at bit `from`. Also records the first run of `note` bits, where `note
+/// <= count`.
+pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> RunSearch {
+    let mut search = RunSearch { found: None, first_noted: PAGES_PER_GROUP, longest: 0, words: 0 };
     let (mut start, mut at) = (from, from);
     while at < PAGES_PER_GROUP {
         let left = 64 - at % 64;
@@ -134,7 +133,7 @@ pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> Sea
     search
 }
 
-/// How many clear bits end just below bit `end`, no more than `most`.
+/// The number of consecutive clear bits just below bit `end`, up to `most`.
 pub(super) fn clear_below(bitmap: &Page, end: u32, most: u32) -> u32 {
     let mut count = 0;
     while count < most && count < end {
@@ -149,7 +148,7 @@ pub(super) fn clear_below(bitmap: &Page, end: u32, most: u32) -> u32 {
     count.min(most)
 }
 
-/// How many clear bits begin at bit `start`, no more than `most`.
+/// The number of consecutive clear bits starting at bit `start`, up to `most`.
 pub(super) fn clear_from(bitmap: &Page, start: u32, most: u32) -> u32 {
     let mut count = 0;
     while count < most && start + count < PAGES_PER_GROUP {
@@ -168,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places() {
+    fn bitmap_page_numbers() {
         let b = PAGES_PER_GROUP;
         assert_eq!(bitmap_page_of(PageNumber(0)), PageNumber(1));
         assert_eq!(bitmap_page_of(PageNumber(b - 1)), PageNumber(1));
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn search_agrees_with_looking_at_each_bit() {
+    fn search_matches_a_bit_by_bit_scan() {
         let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
         for round in 0..40_u64 {
             let mut page = Page::zeroed();

@@ -1,19 +1,18 @@
-//! Which pages of the data file are in use: allocation bitmaps at fixed places.
+//! Page allocation, with bitmaps at fixed positions in the data file.
 //!
-//! Promised here:
-//! - a run lies within one group, lowest place first; only if no group has room does the file grow, by exactly what is
-//!   missing (and a bitmap page where a group begins);
-//! - all bits at and beyond the page count are clear;
-//! - only bitmap pages are touched, and of them only the bytes whose bits change;
-//! - what [`Allocator`] keeps in memory is derived from the bitmaps: [`Allocator::load`] makes it anew, and choices
-//!   depend on the bitmaps alone.
+//! Invariants:
+//! - A run lies within one group, and the lowest free run is chosen. The file grows only if no group has space, by
+//!   exactly the missing pages (plus a bitmap page at the start of a group).
+//! - All bits at and beyond the page count are clear.
+//! - The allocator writes only to bitmap pages, and only the bytes whose bits change.
+//! - Its choices depend on the bitmaps alone. [`Allocator::load`] rebuilds its in-memory state from them.
 //!
-//! How fast a place is found, in a file of any size and however full of holes it is: a group is looked into only where
-//! its summary, of 24 bytes, leaves the run possible. 100 GB are 187 groups, so that is a scan of 4.5 KB. The summary
-//! knows a bound of the longest free run, which a search that fails makes exact and a free raises by what it joined; so
-//! a search fails only after an allocation took from a run that was long enough, and failures are no more than
-//! successes. And for each power of two up to 128 it knows below which page no run of that length begins, so that a
-//! search for many pages does not go over the single holes below them again and again.
+//! A 24-byte summary per group keeps allocation fast in large, fragmented files. A file of 100 GB has 187 groups, so
+//! its summaries take 4.5 KB. A bitmap is searched only if its summary allows the run. The summary holds:
+//! - An upper bound of the longest free run. A failed search makes it exact, and freeing raises it. A search can
+//!   therefore fail only after an allocation shortened a run, so failures never outnumber successes.
+//! - For each power of two up to 128, the lowest page where a free run of that length may start. Searches for long runs
+//!   thus skip the small holes below it.
 
 #[cfg(test)]
 mod alloc_test;
@@ -25,23 +24,23 @@ use calamus_disk::ids::PageNumber;
 use crate::tree::btree::{PageRef, PageSource, ReadError, SettlePlace};
 use crate::tree::page::{PAGE_BYTES, Page, PageKind};
 
-use bitmap::{Group, Search};
 pub use bitmap::{PAGES_PER_GROUP, bitmap_page_of, is_bitmap_page, is_set};
+use bitmap::{PageGroup, RunSearch};
 
 /// The longest run that can be allocated, in pages.
 pub const MAX_RUN_PAGES: u32 = PAGES_PER_GROUP - 2;
 
-/// The bitmap pages, as the allocator sees them.
+/// The allocator's access to bitmap pages.
 pub trait BitmapPages {
-    /// A bitmap page.
+    /// Returns a bitmap page.
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError>;
-    /// A bitmap page, to change.
+    /// Returns a bitmap page for writing.
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
-    /// A page of zeros that becomes a bitmap page; the file grows to have it.
+    /// Extends the file with a zeroed page for a new bitmap.
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
 }
 
-/// The progress of incremental compaction (`txn/compact.rs`), which the store keeps between batches.
+/// The progress of incremental compaction (`txn/seal.rs`), which the store keeps between batches.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
     /// The current tree. The empty name means the tree of trees.
@@ -54,13 +53,13 @@ pub(crate) struct Compaction {
     pub(crate) given_up: bool,
 }
 
-/// How many lengths of runs a summary tells apart: at least 1, 2, 4, ... 128 pages.
+/// The number of size classes: runs of at least 1, 2, 4, ... 128 pages.
 const CLASSES: usize = 8;
-/// The least length in the last class, in pages.
+/// The minimum run length of the last class.
 const LAST_CLASS_PAGES: u32 = 1 << (CLASSES - 1);
 const _: () = assert!(PAGES_PER_GROUP <= u16::MAX as u32 && std::mem::size_of::<Summary>() == 24);
 
-/// What is known of a group without looking at its bitmap.
+/// The in-memory summary of a group's bitmap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Summary {
     /// Set bits.
@@ -76,21 +75,21 @@ impl Summary {
         Self { allocated, longest: PAGES_PER_GROUP - allocated, begins: [0; CLASSES] }
     }
 
-    /// The class in which to look for a run.
+    /// The size class of a run.
     fn class_of(count: u32) -> usize {
         (count.ilog2() as usize).min(CLASSES - 1)
     }
 
-    /// A search for a run found none.
-    fn note_failure(&mut self, class: usize, search: &Search) {
-        // What lies below the place where the search began is shorter than its class.
+    /// Records a failed search.
+    fn note_failure(&mut self, class: usize, search: &RunSearch) {
+        // All runs below the start of the search are too short for this class.
         let below = if self.begins[class] == 0 { 0 } else { (1 << class) - 1 };
         self.longest = self.longest.min(search.longest.max(below));
         self.begins[class] = search.first_noted as u16;
     }
 
-    /// A search found a run at `start`, of which `count` bits were set.
-    fn note_taken(&mut self, class: usize, search: &Search, start: u32, count: u32) {
+    /// Records the allocation of `count` pages at `start`.
+    fn note_taken(&mut self, class: usize, search: &RunSearch, start: u32, count: u32) {
         self.allocated += count;
         self.longest = self.longest.min(PAGES_PER_GROUP - self.allocated);
         self.begins[class] = search.first_noted as u16;
@@ -99,15 +98,15 @@ impl Summary {
         }
     }
 
-    /// `count` bits from `start` on were cleared. Below and above them that many were clear before, or at least
-    /// [`LAST_CLASS_PAGES`].
+    /// Records that `count` pages at `start` were freed. `below` and `above` are the lengths of the adjacent free runs,
+    /// capped at [`LAST_CLASS_PAGES`].
     fn note_freed(&mut self, start: u32, count: u32, below: u32, above: u32) {
         self.allocated -= count;
-        // Where it was not counted to the end, the run is no longer than the longest was.
+        // A capped run is at most as long as the previous longest run.
         let bound = |counted: u32| if counted < LAST_CLASS_PAGES { counted } else { self.longest };
         let joined = bound(below) + count + bound(above);
         self.longest = self.longest.max(joined).min(PAGES_PER_GROUP - self.allocated);
-        // If the run begins lower than counted, it was in every class before, and each knew where it begins.
+        // If `below` was capped, that run was already in every class, so `begins` already covers its start.
         let (begin, length) = ((start - below) as u16, below + count + above);
         for (class, begins) in self.begins.iter_mut().enumerate() {
             if length >> class > 0 {
@@ -126,10 +125,10 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    /// Makes the first bitmap of a new database, whose page count becomes 2.
+    /// Creates the first bitmap of a new database. The page count becomes 2.
     ///
     /// # Panics
-    /// When the page count is not 0.
+    /// If the page count is not 0.
     pub fn create<P: BitmapPages + ?Sized>(pages: &mut P, page_count: &mut u32) -> Result<Self, ReadError> {
         assert!(*page_count == 0, "a new database has no pages yet");
         let mut allocator = Self { groups: Vec::new(), page_count: 0, searched_words: 0 };
@@ -141,11 +140,10 @@ impl Allocator {
     /// Reads all bitmaps of a file of `page_count` pages.
     pub fn load<S: PageSource + ?Sized>(source: &S, page_count: u32) -> Result<Self, ReadError> {
         let mut groups = Vec::new();
-        for group in (0..page_count.div_ceil(PAGES_PER_GROUP)).map(Group) {
+        for group in (0..page_count.div_ceil(PAGES_PER_GROUP)).map(PageGroup) {
             let number = group.bitmap_page();
             let bitmap = source.page(number)?;
-            let in_file = (u64::from(page_count) - group.start()).min(u64::from(PAGES_PER_GROUP)) as u32;
-            if let Some(what) = problem(&bitmap, group, in_file) {
+            if let Some(what) = bitmap_defect(&bitmap, group, page_count) {
                 let offset = u64::from(number.0) * PAGE_BYTES as u64;
                 return Err(StorageError::corrupted(source.file(), offset, format!("page {number}: {what}")).into());
             }
@@ -154,13 +152,13 @@ impl Allocator {
         Ok(Self { groups, page_count, searched_words: 0 })
     }
 
-    /// Takes `count` pages that follow each other, and returns the first.
+    /// Allocates `count` consecutive pages and returns the first.
     ///
     /// # Errors
     /// Those of `pages`; "storage full" when the page numbers are exhausted.
     ///
     /// # Panics
-    /// When `count` is 0 or more than [`MAX_RUN_PAGES`], or `page_count` is not what this allocator left it at.
+    /// If `count` is 0 or exceeds [`MAX_RUN_PAGES`], or `page_count` differs from the allocator's count.
     pub fn allocate<P: BitmapPages + ?Sized>(
         &mut self,
         pages: &mut P,
@@ -191,7 +189,7 @@ impl Allocator {
         if summary.longest < count {
             return Ok(None);
         }
-        let group = Group(u32::try_from(index).expect("fewer groups than pages"));
+        let group = PageGroup(u32::try_from(index).expect("fewer groups than pages"));
         let number = group.bitmap_page();
         let class = Summary::class_of(count);
         let from = u32::from(summary.begins[class]);
@@ -209,7 +207,7 @@ impl Allocator {
     }
 
     fn add_group<P: BitmapPages + ?Sized>(&mut self, pages: &mut P) -> Result<(), ReadError> {
-        let group = Group(u32::try_from(self.groups.len()).expect("fewer groups than pages"));
+        let group = PageGroup(u32::try_from(self.groups.len()).expect("fewer groups than pages"));
         let fixed = group.fixed_pages();
         let Ok(end) = u32::try_from(group.start() + u64::from(fixed)) else { return Err(exhausted()) };
         let bitmap = pages.new_bitmap(group.bitmap_page())?;
@@ -220,11 +218,10 @@ impl Allocator {
         Ok(())
     }
 
-    /// Gives `count` pages from `first` on back. The page count stays: see [`Self::trim_tail`].
+    /// Frees `count` pages starting at `first`. Only [`Self::trim_tail`] lowers the page count.
     ///
     /// # Panics
-    /// When one of them is not allocated, is the superblock or a bitmap, or when they are not in one group: no run that
-    /// was allocated is like that.
+    /// If the run spans groups, or includes a free page, the superblock or a bitmap.
     pub fn free<P: BitmapPages + ?Sized>(
         &mut self,
         pages: &mut P,
@@ -234,7 +231,7 @@ impl Allocator {
     ) -> Result<(), ReadError> {
         assert!(*page_count == self.page_count, "page count {page_count}, not {}", self.page_count);
         assert!((1..=MAX_RUN_PAGES).contains(&count), "a run of {count} pages");
-        let group = Group::of(first);
+        let group = PageGroup::of(first);
         let start = first.0 % PAGES_PER_GROUP;
         let in_file = u64::from(first.0) + u64::from(count) <= u64::from(self.page_count);
         assert!(
@@ -251,10 +248,10 @@ impl Allocator {
         Ok(())
     }
 
-    /// Takes free pages off the end of the file, at the end of a batch; returns how many there were.
+    /// Removes free pages from the end of the file and returns their number. Called at the end of a batch.
     ///
-    /// A group that has nothing but its bitmap goes too, and its bitmap page is among those taken off: whatever `pages`
-    /// holds for page numbers at and beyond the new page count means nothing any more.
+    /// A last group that contains only its bitmap is removed too. The content of `pages` at and beyond the new page
+    /// count becomes meaningless.
     pub fn trim_tail<P: BitmapPages + ?Sized>(
         &mut self,
         pages: &mut P,
@@ -265,7 +262,7 @@ impl Allocator {
             self.groups.pop();
             self.page_count = self.groups.len() as u32 * PAGES_PER_GROUP;
         }
-        let group = Group::of(PageNumber(self.page_count - 1));
+        let group = PageGroup::of(PageNumber(self.page_count - 1));
         let bitmap = pages.page(group.bitmap_page())?;
         let highest = bitmap::highest_set(&bitmap).expect("a bitmap's own page is allocated");
         let end = group.start() + u64::from(highest) + 1;
@@ -284,19 +281,19 @@ impl Allocator {
         Ok(is_set(&*pages.page(bitmap_page_of(number))?, number))
     }
 
-    /// How many pages of the file are free.
+    /// The number of free pages in the file.
     #[must_use]
     pub fn free_pages(&self) -> u32 {
         self.page_count - self.groups.iter().map(|summary| summary.allocated).sum::<u32>()
     }
 
-    /// How many words of bitmaps were looked at for free runs.
+    /// The number of bitmap words scanned so far.
     #[must_use]
     pub fn searched_words(&self) -> u64 {
         self.searched_words
     }
 
-    /// How many pages the file has.
+    /// The length of the file, in pages.
     #[must_use]
     pub fn page_count(&self) -> u32 {
         self.page_count
@@ -309,16 +306,16 @@ fn exhausted() -> ReadError {
     StorageError::io("data", 0, "allocate", &source).into()
 }
 
-/// What is wrong with the bitmap of a group that has `in_file` pages in the file.
-fn problem(bitmap: &Page, group: Group, in_file: u32) -> Option<&'static str> {
+fn bitmap_defect(bitmap: &Page, group: PageGroup, page_count: u32) -> Option<&'static str> {
+    let in_file = (u64::from(page_count) - group.start()).min(u64::from(PAGES_PER_GROUP)) as u32;
     if bitmap.kind() != Some(PageKind::Bitmap) {
-        return Some("not an allocation bitmap where there must be one");
+        return Some("expected an allocation bitmap");
     }
     if bitmap.bytes()[9..crate::tree::page::PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0) {
-        return Some("an allocation bitmap with more in its header than its kind");
+        return Some("an allocation bitmap with non-zero reserved header bytes");
     }
     if (0..group.fixed_pages()).any(|index| !bitmap::bit(bitmap, index)) {
-        return Some("an allocation bitmap that says it is free itself");
+        return Some("an allocation bitmap that marks itself as free");
     }
     if bitmap::highest_set(bitmap).is_some_and(|highest| highest >= in_file) {
         return Some("pages beyond the end of the file are allocated");
@@ -326,9 +323,8 @@ fn problem(bitmap: &Page, group: Group, in_file: u32) -> Option<&'static str> {
     None
 }
 
-/// What is wrong with a bitmap page of a file of `page_count` pages: for the whole-file check.
+/// Describes the defect of a bitmap page, if it has one. Used by the whole-file check.
 pub(crate) fn check_bitmap(bitmap: &Page, number: PageNumber, page_count: u32) -> Option<&'static str> {
     assert!(is_bitmap_page(number) && number.0 < page_count);
-    let group = Group::of(number);
-    problem(bitmap, group, (u64::from(page_count) - group.start()).min(u64::from(PAGES_PER_GROUP)) as u32)
+    bitmap_defect(bitmap, PageGroup::of(number), page_count)
 }

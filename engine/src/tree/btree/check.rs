@@ -1,46 +1,60 @@
-//! Proving that a tree is sound: every page, every bound, every count.
+//! Verifying every page, key bound and count of a tree.
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::multi::check_bare;
 use super::multi::payload::{Values, list_fits};
-use super::node::{Damage, LeafCell, Node, Payload, head_of, overflows};
+use super::node::{CellPayload, LEAF, LeafCell, Node, PageDefect, head_of, overflows};
 use super::overflow::run_pages;
 use super::{MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
-/// Who is told what a check meets.
+/// Receives the findings of a check.
 pub(crate) trait TreeVisitor {
-    /// A run of pages belongs to the tree. `false` if that cannot be: the check does not look into them then.
+    /// Reports a run of pages as part of the tree. If the visitor returns `false`, the check skips the run.
     fn reach(&mut self, first: PageNumber, count: u32) -> bool;
-    /// An entry; its value, if the tree is a plain one and it stands in the leaf.
+    /// Reports an entry. `value` is set for inline values of a plain tree.
     fn entry(&mut self, page: PageNumber, key: &[u8], version: TxnId, value: Option<&[u8]>);
-    /// An entry of a tree of values.
+    /// Reports an entry of a tree of values.
     fn value(&mut self, page: PageNumber, version: TxnId);
-    /// Something is wrong with a page.
+    /// Reports a defect in a page.
     fn problem(&mut self, page: PageNumber, what: String);
 }
 
 /// What the leaves of a tree hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
-    /// What the tree's kind says.
+    /// The entries of a named tree.
     Entries(TreeKind),
     /// The values of one key.
     Values,
 }
+/// Why the check of a page stopped.
+enum CheckStop {
+    /// The page is damaged. The check continues with the next page.
+    Damaged(PageDefect),
+    /// A read failed, which ends the check.
+    Failed(ReadError),
+}
 
-struct Check<'c, 'v, S: ?Sized, V: ?Sized> {
+impl From<PageDefect> for CheckStop {
+    fn from(damage: PageDefect) -> Self {
+        Self::Damaged(damage)
+    }
+}
+
+struct TreeCheck<'c, 'v, S: ?Sized, V: ?Sized> {
     source: &'c S,
     visitor: &'v mut V,
     content: Content,
+    height: u8,
     entries: u64,
     values: u64,
     pages: u64,
 }
 
-/// Checks a tree. Damage goes to the visitor; only what is not the tree's fault is an error.
+/// Checks a tree. Damage is reported to the visitor. Only other failures, such as I/O errors, are returned.
 pub(crate) fn check_tree<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -55,7 +69,7 @@ pub(crate) fn check_tree<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
     walk(source, tree, root, Content::Entries(tree.kind), visitor).map(drop)
 }
 
-/// Checks a tree with a root, and returns how many pages were met.
+/// Checks a non-empty tree and returns the number of pages found.
 fn walk<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -67,8 +81,8 @@ fn walk<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
         visitor.problem(root, format!("a tree of height {}", tree.height));
         return Ok(0);
     }
-    let mut check = Check { source, visitor, content, entries: 0, values: 0, pages: 0 };
-    check.subtree(root, tree.height - 1, None, None, true)?;
+    let mut check = TreeCheck { source, visitor, content, height: tree.height, entries: 0, values: 0, pages: 0 };
+    check.subtree(root, tree.height - 1, None, None)?;
     let (entries, values, pages) = (check.entries, check.values, check.pages);
     if (entries, pages) != (tree.entries, tree.pages) {
         let counted = format!("{entries} entries in {pages} pages");
@@ -80,8 +94,8 @@ fn walk<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
     Ok(pages)
 }
 
-impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> Check<'c, '_, S, V> {
-    /// Takes note of pages and reads the first of them; `None` if that is not possible.
+impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V> {
+    /// Counts a run and reads its first page. Returns `None` if the run is rejected or the page is damaged.
     fn reach(&mut self, first: PageNumber, count: u32) -> Result<Option<PageRef<'c>>, ReadError> {
         self.pages += u64::from(count);
         if !self.visitor.reach(first, count) {
@@ -101,113 +115,91 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> Check<'c, '_, S, V> {
         }
     }
 
-    /// Checks what is under a page. Keys must be at or above `lower` and below `upper`.
+    /// Checks a subtree, whose keys must lie in `lower..upper`.
     fn subtree(
         &mut self,
         number: PageNumber,
         level: u8,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-        is_root: bool,
     ) -> Result<(), ReadError> {
-        let Some(page) = self.reach(number, 1)? else { return Ok(()) };
-        let checked = Node::at_level(&page, level).and_then(|node| {
-            check_layout(&page, &node)?;
-            check_keys(&node, lower, upper)?;
-            if node.count() == 0 {
-                return Err(Damage("a page without cells"));
-            }
-            if is_root && level > 0 && node.count() == 1 {
-                return Err(Damage("a root with only one child"));
-            }
-            Ok(node)
-        });
-        let node = match checked {
-            Ok(node) => node,
-            Err(damage) => {
-                self.visitor.problem(number, damage.0.to_owned());
-                return Ok(());
-            }
-        };
-        for slot in 0..node.count() {
-            let result = if level == 0 {
-                self.entry(number, &node, slot)?
-            } else {
-                self.child(&node, slot, level, lower, upper)?
-            };
-            if let Err(damage) = result {
-                self.visitor.problem(number, damage.0.to_owned());
-                return Ok(());
-            }
+        match self.page(number, level, lower, upper) {
+            Ok(()) => {}
+            Err(CheckStop::Damaged(damage)) => self.visitor.problem(number, damage.0.to_owned()),
+            Err(CheckStop::Failed(error)) => return Err(error),
         }
         Ok(())
     }
 
-    fn child(
+    fn page(
         &mut self,
-        node: &Node<'_>,
-        slot: usize,
+        number: PageNumber,
         level: u8,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-    ) -> Result<Result<(), Damage>, ReadError> {
-        let bounds = || {
+    ) -> Result<(), CheckStop> {
+        let Some(page) = self.reach(number, 1).map_err(CheckStop::Failed)? else { return Ok(()) };
+        let node = Node::at_level(&page, level)?;
+        check_layout(&page, &node)?;
+        check_keys(&node, lower, upper)?;
+        if node.count() == 0 {
+            return Err(PageDefect("a page without cells").into());
+        }
+        if level == LEAF {
+            return (0..node.count()).try_for_each(|slot| self.entry(number, &node.leaf_cell(slot)?));
+        }
+        if level + 1 == self.height && node.count() == 1 {
+            return Err(PageDefect("a root with only one child").into());
+        }
+        for slot in 0..node.count() {
             let low = if slot == 0 { lower } else { Some(node.key(slot)?) };
             let high = if slot + 1 == node.count() { upper } else { Some(node.key(slot + 1)?) };
-            Ok((node.child(slot)?, low, high))
-        };
-        match bounds() {
-            Ok((child, low, high)) => self.subtree(child, level - 1, low, high, false).map(Ok),
-            Err(damage) => Ok(Err(damage)),
+            self.subtree(node.child(slot)?, level - 1, low, high).map_err(CheckStop::Failed)?;
         }
+        Ok(())
     }
 
-    fn entry(&mut self, number: PageNumber, node: &Node<'_>, slot: usize) -> Result<Result<(), Damage>, ReadError> {
-        let cell = match node.leaf_cell(slot) {
-            Ok(cell) => cell,
-            Err(damage) => return Ok(Err(damage)),
-        };
+    fn entry(&mut self, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), CheckStop> {
         self.entries += 1;
         match self.content {
-            Content::Entries(TreeKind::Plain) => self.plain_entry(number, &cell),
-            Content::Entries(TreeKind::Multi) => self.multi_entry(number, &cell),
+            Content::Entries(TreeKind::Plain) => self.plain_entry(number, cell),
+            Content::Entries(TreeKind::Multi) => self.multi_entry(number, cell),
             Content::Values => {
                 self.visitor.value(number, cell.version);
-                Ok(check_bare(&cell))
+                Ok(check_bare(cell)?)
             }
         }
     }
 
-    fn plain_entry(&mut self, number: PageNumber, cell: &LeafCell<'_>) -> Result<Result<(), Damage>, ReadError> {
+    fn plain_entry(&mut self, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), CheckStop> {
         let (value, bytes) = match cell.payload {
-            Payload::Inline(value) => (Some(value), value.len()),
-            Payload::Overflow(_, length) => (None, length as usize),
+            CellPayload::Inline(value) => (Some(value), value.len()),
+            CellPayload::Overflow(_, length) => (None, length as usize),
         };
         if overflows(cell.key.len(), bytes) != value.is_none() {
-            return Ok(Err(Damage("a value in the wrong place for its length")));
+            return Err(PageDefect("a value in the wrong place for its length").into());
         }
         self.visitor.entry(number, cell.key, cell.version, value);
-        if let Payload::Overflow(first, length) = cell.payload {
-            self.run(first, run_pages(length as usize))?;
+        if let CellPayload::Overflow(first, length) = cell.payload {
+            self.run(first, run_pages(length as usize)).map_err(CheckStop::Failed)?;
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
-    fn multi_entry(&mut self, number: PageNumber, cell: &LeafCell<'_>) -> Result<Result<(), Damage>, ReadError> {
-        let values = match (cell.multi_values(), cell.payload) {
-            (Err(damage), _) => return Ok(Err(damage)),
-            (Ok(Values::List(_)), Payload::Inline(list)) if !list_fits(cell.key.len(), list.len()) => {
-                return Ok(Err(Damage("a list of values in the wrong place for its length")));
-            }
-            (Ok(values), _) => values,
-        };
+    fn multi_entry(&mut self, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), CheckStop> {
+        let values = cell.multi_values()?;
+        if let (Values::List(_), CellPayload::Inline(list)) = (values, cell.payload)
+            && !list_fits(cell.key.len(), list.len())
+        {
+            return Err(PageDefect("a list of values in the wrong place for its length").into());
+        }
         self.values = self.values.saturating_add(values.count());
         self.visitor.entry(number, cell.key, cell.version, None);
         if let Values::Tree(tree) = &values {
             let root = tree.root.expect("a tree of values has a root");
-            self.pages += walk(self.source, tree, root, Content::Values, self.visitor)?;
+            self.pages += walk(self.source, tree, root, Content::Values, self.visitor).map_err(CheckStop::Failed)?;
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     fn run(&mut self, first: PageNumber, count: u32) -> Result<(), ReadError> {
@@ -216,10 +208,10 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> Check<'c, '_, S, V> {
             let Some(current) = page else { return Ok(()) };
             let number = PageNumber(first.0 + index);
             if current.kind() != Some(PageKind::Overflow) {
-                self.visitor.problem(number, "not an overflow page where a value has one".to_owned());
+                self.visitor.problem(number, "expected an overflow page".to_owned());
             }
             if current.bytes()[9..PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0) {
-                self.visitor.problem(number, "an overflow page with more in its header than its kind".to_owned());
+                self.visitor.problem(number, "an overflow page with non-zero reserved header bytes".to_owned());
             }
             page = if index + 1 < count { self.read(number.next())? } else { None };
         }
@@ -227,46 +219,46 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> Check<'c, '_, S, V> {
     }
 }
 
-/// Whether cells lie apart from each other, and the header counts their bytes.
-fn check_layout(page: &Page, node: &Node<'_>) -> Result<(), Damage> {
+/// Checks that cells do not overlap, and that the header accounts for all bytes.
+fn check_layout(page: &Page, node: &Node<'_>) -> Result<(), PageDefect> {
     if page.bytes()[9] != 0 {
-        return Err(Damage("flags that do not exist"));
+        return Err(PageDefect("unknown flags"));
     }
     let mut cells = (0..node.count())
         .map(|slot| Ok((node.offset(slot)?, node.cell_bytes(slot)?)))
-        .collect::<Result<Vec<_>, Damage>>()?;
+        .collect::<Result<Vec<_>, PageDefect>>()?;
     cells.sort_unstable();
     if cells.windows(2).any(|pair| pair[0].0 + pair[0].1 > pair[1].0) {
-        return Err(Damage("cells overlap"));
+        return Err(PageDefect("cells overlap"));
     }
     let live: usize = cells.iter().map(|(_, bytes)| bytes).sum();
     if PAGE_BYTES - node.cells_start() != live + node.dead_bytes() {
-        return Err(Damage("a wrong count of dead bytes"));
+        return Err(PageDefect("a wrong count of dead bytes"));
     }
     Ok(())
 }
 
-fn check_keys(node: &Node<'_>, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Result<(), Damage> {
+fn check_keys(node: &Node<'_>, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Result<(), PageDefect> {
     let mut previous: Option<&[u8]> = None;
     for slot in 0..node.count() {
         let key = node.key(slot)?;
         if node.head(slot) != head_of(key) {
-            return Err(Damage("a slot whose head is not that of its key"));
+            return Err(PageDefect("a slot whose head is not that of its key"));
         }
         if slot == 0 && !node.is_leaf() {
             if !key.is_empty() {
-                return Err(Damage("the first child of a branch has a key"));
+                return Err(PageDefect("the first child of a branch has a key"));
             }
             continue;
         }
         if key.is_empty() || key.len() > MAX_KEY_BYTES {
-            return Err(Damage("a key of a length that keys cannot have"));
+            return Err(PageDefect("a key of invalid length"));
         }
         if previous.is_some_and(|previous| previous >= key) {
-            return Err(Damage("keys out of order"));
+            return Err(PageDefect("keys out of order"));
         }
         if lower.is_some_and(|lower| key < lower) || upper.is_some_and(|upper| key >= upper) {
-            return Err(Damage("a key outside the bounds that the branch above sets"));
+            return Err(PageDefect("a key outside the bounds that the branch above sets"));
         }
         previous = Some(key);
     }

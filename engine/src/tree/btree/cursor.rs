@@ -1,49 +1,45 @@
-//! Walking over a tree in both directions.
+//! Traversing a tree in both directions.
 //!
-//! A cursor holds one page: the leaf it stands in. Branches are looked up again when a leaf ends, once for a hundred
-//! entries or so; so a cursor is small, and standing still it holds nothing that others wait for but that leaf.
+//! A cursor holds only its current leaf. It looks the branches up again at the end of each leaf, about once per hundred
+//! entries. This keeps a cursor small, and an idle cursor retains a single page.
 //!
-//! Having the next leaf in the processor's caches when a cursor comes to it.
-//!
-//! Leaves stand anywhere in the file, so a walk over a tree larger than the caches would wait for memory at each: for the
-//! header, then for the slots, then for the first cell. While it walks over one leaf, the lines of the next are asked for,
-//! some at each entry, so that they come while the program does something with what it was given.
-//!
-//! Only a page that costs nothing to find is looked ahead to: see [`PageSource::page_at_hand`](super::PageSource).
+//! Leaves are scattered over the file, so a scan of a large tree would miss the CPU cache at every leaf. While a cursor
+//! steps through one leaf, it therefore prefetches the next, a few cache lines per entry. It only prefetches pages that
+//! are available without I/O.
 
 use std::ops::Range;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::node::{Damage, Node, Payload};
+use super::node::{BRANCH, CellPayload, Node, PageDefect};
 use super::search::{Step, checked_height};
-use super::{MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged};
+use super::{
+    MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged, read_node,
+};
 use crate::tree::page::{PAGE_BYTES, Page};
-use crate::tree::raw::{CACHE_LINE_BYTES, read_soon};
+use crate::tree::raw::{CACHE_LINE_BYTES, prefetch_line};
 
-/// A place in a tree, as its source shows it.
+/// A position in a tree.
 ///
-/// A new cursor stands nowhere: `next` goes to the first entry then, and `previous` to the last. A cursor that ran off
-/// an end comes back to the entry at that end when it is turned round. After an error it stands nowhere.
+/// A new cursor is unpositioned: `next` moves to the first entry, and `previous` to the last. A cursor that ran off one
+/// end returns to the entry at that end when it reverses. After an error it is unpositioned.
 pub struct Cursor<'a, S: PageSource + ?Sized> {
     source: &'a S,
     tree: TreeState,
     steps: [Step; MAX_HEIGHT],
-    standing: Standing,
+    state: CursorState,
     leaf: Option<PageRef<'a>>,
-    /// How many entries the leaf has.
     leaf_entries: usize,
-    ahead: Ahead<'a>,
+    prefetch: Prefetch<'a>,
     entry: EntryPlace,
 }
 
-/// Where a cursor is.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
-    Nowhere,
+pub(crate) enum CursorState {
+    Unpositioned,
     AtEntry,
     BeforeFirst,
-    BehindLast,
+    AfterLast,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,8 +48,8 @@ enum Direction {
     Back,
 }
 
-/// The slot beside one of `count`.
-fn beside(slot: usize, count: usize, direction: Direction) -> Option<usize> {
+/// The next slot in `direction`, in a page of `count` slots.
+fn adjacent(slot: usize, count: usize, direction: Direction) -> Option<usize> {
     match direction {
         Direction::Forward => Some(slot + 1).filter(|slot| *slot < count),
         Direction::Back => slot.checked_sub(1),
@@ -70,9 +66,51 @@ struct EntryPlace {
     run: Option<(PageNumber, u32)>,
     version: TxnId,
 }
+impl EntryPlace {
+    #[inline]
+    fn key<'p>(&self, leaf: &'p Page) -> &'p [u8] {
+        &leaf.bytes()[self.key_start..self.payload_start]
+    }
+
+    #[inline]
+    fn value<'p, S: PageSource + ?Sized>(&self, source: &'p S, leaf: &'p Page) -> Value<'p> {
+        match self.run {
+            None => Value::borrowed(&leaf.bytes()[self.payload_start..self.payload_end]),
+            Some((first, length)) => Value::in_run(source, first, length),
+        }
+    }
+}
+
+/// An entry that an iterator yields. It refers to its page; neither key nor value is copied.
+#[derive(Clone)]
+pub struct KeyValue<'a> {
+    source: &'a dyn PageSource,
+    leaf: PageRef<'a>,
+    entry: EntryPlace,
+}
+
+impl KeyValue<'_> {
+    /// The key.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        self.entry.key(&self.leaf)
+    }
+
+    /// The value.
+    #[must_use]
+    pub fn value(&self) -> Value<'_> {
+        self.entry.value(self.source, &self.leaf)
+    }
+
+    /// The transaction that wrote the entry.
+    #[must_use]
+    pub fn version(&self) -> TxnId {
+        self.entry.version
+    }
+}
 
 impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
-    /// A cursor over `tree`, standing nowhere.
+    /// Creates an unpositioned cursor.
     #[doc(hidden)]
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState) -> Self {
@@ -80,159 +118,150 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             source,
             tree,
             steps: [Step::default(); MAX_HEIGHT],
-            standing: Standing::Nowhere,
+            state: CursorState::Unpositioned,
             leaf: None,
             leaf_entries: 0,
-            ahead: Ahead::default(),
+            prefetch: Prefetch::default(),
             entry: EntryPlace::default(),
         }
     }
 
-    /// Goes to the first entry. `false` if there is none.
+    /// Moves to the first entry, and returns whether it exists.
     pub fn first(&mut self) -> Result<bool, ReadError> {
         self.edge(Direction::Forward)
     }
 
-    /// Goes to the last entry. `false` if there is none.
+    /// Moves to the last entry, and returns whether it exists.
     pub fn last(&mut self) -> Result<bool, ReadError> {
         self.edge(Direction::Back)
     }
 
-    /// Goes to the first entry whose key is `key` or above. `false` if there is none.
+    /// Moves to the first entry whose key is `key` or above, and returns whether it exists.
     pub fn seek(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         let Some(found) = self.descend_to(key)? else { return Ok(false) };
         match found {
-            (Ok(slot), _) => self.stand(slot),
-            (Err(slot), count) if slot < count => self.stand(slot),
-            (Err(_), _) => self.turn_leaf(Direction::Forward),
+            Ok(slot) => self.select(slot),
+            Err(slot) if slot < self.leaf_entries => self.select(slot),
+            Err(_) => self.turn_leaf(Direction::Forward),
         }
     }
 
-    /// Goes to the last entry whose key is `key` or below. `false` if there is none.
+    /// Moves to the last entry whose key is `key` or below, and returns whether it exists.
     pub fn seek_back(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         let Some(found) = self.descend_to(key)? else { return Ok(false) };
         match found {
-            (Ok(slot), _) => self.stand(slot),
-            (Err(0), _) => self.turn_leaf(Direction::Back),
-            (Err(slot), _) => self.stand(slot - 1),
+            Ok(slot) => self.select(slot),
+            Err(0) => self.turn_leaf(Direction::Back),
+            Err(slot) => self.select(slot - 1),
         }
     }
 
-    /// Goes to the next entry. `false` if there is none.
-    #[expect(clippy::should_implement_trait, reason = "a cursor is no iterator: what it shows is borrowed from it")]
+    /// Moves to the next entry, and returns whether it exists.
+    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
     pub fn next(&mut self) -> Result<bool, ReadError> {
-        match self.standing {
-            Standing::Nowhere | Standing::BeforeFirst => self.first(),
-            Standing::BehindLast => Ok(false),
-            Standing::AtEntry if self.entry.slot + 1 < self.leaf_entries => self.step_to(self.entry.slot + 1),
-            Standing::AtEntry => self.turn_leaf(Direction::Forward),
+        match self.state {
+            CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
+            CursorState::AfterLast => Ok(false),
+            CursorState::AtEntry if self.entry.slot + 1 < self.leaf_entries => self.step_to(self.entry.slot + 1),
+            CursorState::AtEntry => self.turn_leaf(Direction::Forward),
         }
     }
 
-    /// Goes to the entry before. `false` if there is none.
+    /// Moves to the previous entry, and returns whether it exists.
     pub fn previous(&mut self) -> Result<bool, ReadError> {
-        match self.standing {
-            Standing::Nowhere | Standing::BehindLast => self.last(),
-            Standing::BeforeFirst => Ok(false),
-            Standing::AtEntry if self.entry.slot > 0 => self.step_to(self.entry.slot - 1),
-            Standing::AtEntry => self.turn_leaf(Direction::Back),
+        match self.state {
+            CursorState::Unpositioned | CursorState::AfterLast => self.last(),
+            CursorState::BeforeFirst => Ok(false),
+            CursorState::AtEntry if self.entry.slot > 0 => self.step_to(self.entry.slot - 1),
+            CursorState::AtEntry => self.turn_leaf(Direction::Back),
         }
     }
 
-    /// Whether the cursor stands at an entry.
+    /// Whether the cursor is at an entry.
     #[must_use]
     pub fn is_at_entry(&self) -> bool {
-        self.standing == Standing::AtEntry
+        self.state == CursorState::AtEntry
     }
 
     /// The current key.
     ///
     /// # Panics
-    /// When the cursor stands at no entry.
+    /// If the cursor is not at an entry.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        &self.current_leaf().bytes()[self.entry.key_start..self.entry.payload_start]
+        self.entry.key(self.current_leaf())
     }
 
     /// The transaction that wrote the current entry.
     ///
     /// # Panics
-    /// When the cursor stands at no entry.
+    /// If the cursor is not at an entry.
     #[must_use]
     pub fn version(&self) -> TxnId {
-        assert!(self.is_at_entry(), "the cursor stands at no entry");
+        assert!(self.is_at_entry(), "the cursor is not at an entry");
         self.entry.version
     }
 
     /// The current value.
     ///
     /// # Panics
-    /// When the cursor stands at no entry.
+    /// If the cursor is not at an entry.
     #[must_use]
     pub fn value(&self) -> Value<'_> {
-        let leaf = self.current_leaf();
-        match self.entry.run {
-            None => Value::borrowed(&leaf.bytes()[self.entry.payload_start..self.entry.payload_end]),
-            Some((first, length)) => Value::in_run(self.source, first, length),
-        }
+        self.entry.value(self.source, self.current_leaf())
+    }
+
+    /// The current entry, in a form that stays valid when the cursor moves.
+    pub(super) fn key_value(&self) -> KeyValue<'a> {
+        KeyValue { source: self.source.as_page_source(), leaf: self.current_leaf().clone(), entry: self.entry }
     }
 
     #[inline]
     fn current_leaf(&self) -> &PageRef<'a> {
-        assert!(self.standing == Standing::AtEntry, "the cursor stands at no entry");
-        self.leaf.as_ref().expect("an entry stands in a leaf")
+        assert!(self.state == CursorState::AtEntry, "the cursor is not at an entry");
+        self.leaf.as_ref().expect("a positioned cursor has a leaf")
     }
 
-    /// Where the payload of the current entry stands in its leaf, which it is to be read from by who knows what it is.
+    /// The leaf and the byte range of the current payload, for a multi-value tree to parse.
     pub(super) fn place_in_leaf(&self) -> Result<(PageNumber, PageRef<'a>, Range<usize>), ReadError> {
         let (leaf, number) = (self.current_leaf().clone(), self.steps[self.branches()].page);
         if self.entry.run.is_some() {
-            return Err(damaged(self.source, number, Damage("an overflow run in a multi-value tree")));
+            return Err(damaged(self.source, number, PageDefect("an overflow run in a multi-value tree")));
         }
         Ok((number, leaf, self.entry.payload_start..self.entry.payload_end))
     }
 
-    /// Says that it is damage if the current entry is more than a key, or one of a length that keys cannot have: entries
-    /// of a tree of values are nothing else, and a value is what is served.
+    /// Returns an error unless the entry is a valid key without a payload, as in a tree of values.
     pub(super) fn expect_bare(&mut self) -> Result<(), ReadError> {
         let entry = &self.entry;
         let what = if entry.run.is_some() || entry.payload_start != entry.payload_end {
             "more than a value in a tree of values"
         } else if !(1..=MAX_KEY_BYTES).contains(&(entry.payload_start - entry.key_start)) {
-            "a value of a length that values cannot have"
+            "a value of invalid length"
         } else {
             return Ok(());
         };
-        Err(self.fail(self.steps[self.branches()].page, Damage(what)))
+        Err(self.fail(self.steps[self.branches()].page, PageDefect(what)))
     }
 
-    /// How many branches are above a leaf.
+    /// The number of branch levels.
     fn branches(&self) -> usize {
         usize::from(self.tree.height) - 1
     }
 
-    fn fail(&mut self, number: PageNumber, damage: Damage) -> ReadError {
-        self.standing = Standing::Nowhere;
-        self.leaf = None;
+    fn reset(&mut self) {
+        (self.state, self.leaf) = (CursorState::Unpositioned, None);
+    }
+
+    fn fail(&mut self, number: PageNumber, damage: PageDefect) -> ReadError {
+        self.reset();
         damaged(self.source, number, damage)
     }
 
-    fn run_off(&mut self, direction: Direction) -> bool {
-        self.leaf = None;
-        self.standing = match direction {
-            Direction::Forward => Standing::BehindLast,
-            Direction::Back => Standing::BeforeFirst,
-        };
-        false
-    }
-
-    /// The root, if there is one, the height is possible, and the tree is one to be read by its values. Until a descent has ended well, the cursor stands nowhere.
+    /// Checks the tree's kind and height, and returns its root. The cursor is unpositioned until a descent succeeds.
     fn begin(&mut self) -> Result<Option<PageNumber>, ReadError> {
-        self.standing = Standing::Nowhere;
-        self.leaf = None;
-        if self.tree.kind != TreeKind::Plain {
-            return Err(ReadError::OtherKind(self.tree.kind));
-        }
+        self.reset();
+        self.tree.kind.require(TreeKind::Plain)?;
         let Some(root) = self.tree.root else { return Ok(None) };
         checked_height(self.source, root, &self.tree)?;
         Ok(Some(root))
@@ -245,84 +274,74 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         }
     }
 
-    /// Goes down from a page at depth `index` along one edge.
-    fn descend_edge(&mut self, from: PageNumber, index: usize, direction: Direction) -> Result<bool, ReadError> {
-        let mut number = from;
-        for index in index..self.branches() {
-            let page = self.source.page(number)?;
-            let choose = |node: Node<'_>| {
-                let slot = if direction == Direction::Forward { 0 } else { node.count().saturating_sub(1) };
-                Ok((slot, node.child(slot)?))
-            };
-            let (slot, child) = Node::branch(&page).and_then(choose).map_err(|damage| self.fail(number, damage))?;
-            self.steps[index] = Step { page: number, slot: slot as u16 };
-            number = child;
+    /// Descends from page `number` at `depth` to a leaf, following the child that `choose` picks in each branch.
+    #[inline]
+    fn descend(
+        &mut self,
+        mut number: PageNumber,
+        depth: usize,
+        choose: impl Fn(Node<'_>) -> Result<usize, PageDefect>,
+    ) -> Result<(), ReadError> {
+        for index in depth..self.branches() {
+            number = read_node(self.source, number, BRANCH, |node| {
+                let slot = choose(node)?;
+                self.steps[index] = Step { page: number, slot: slot as u16 };
+                node.child(slot)
+            })?;
         }
-        let count = self.enter_leaf(number)?;
-        self.look_ahead(direction);
-        self.stand(if direction == Direction::Forward { 0 } else { count - 1 })
+        let page = self.source.page(number)?;
+        let count = Node::leaf(&page).map_err(|damage| self.fail(number, damage))?.count();
+        if count == 0 {
+            return Err(self.fail(number, PageDefect("a leaf without entries")));
+        }
+        self.steps[self.branches()] = Step { page: number, slot: 0 };
+        (self.leaf, self.leaf_entries) = (Some(page), count);
+        Ok(())
     }
 
-    /// Goes down to where `key` is or would be: the result of the search in the leaf, and how many entries it has.
-    #[expect(clippy::type_complexity, reason = "the result of a binary search with one more number")]
-    fn descend_to(&mut self, key: &[u8]) -> Result<Option<(Result<usize, usize>, usize)>, ReadError> {
-        let Some(mut number) = self.begin()? else { return Ok(None) };
-        for index in 0..self.branches() {
-            let page = self.source.page(number)?;
-            let choose = |node: Node<'_>| {
-                let slot = node.child_slot(key)?;
-                Ok((slot, node.child(slot)?))
-            };
-            let (slot, child) = Node::branch(&page).and_then(choose).map_err(|damage| self.fail(number, damage))?;
-            self.steps[index] = Step { page: number, slot: slot as u16 };
-            number = child;
-        }
-        let count = self.enter_leaf(number)?;
-        let leaf = self.leaf.as_ref().expect("just entered");
-        let found = Node::leaf(leaf).and_then(|node| node.find(key));
-        Ok(Some((found.map_err(|damage| self.fail(number, damage))?, count)))
+    /// Moves to the first or last entry of the subtree at `depth`.
+    fn descend_edge(&mut self, from: PageNumber, depth: usize, direction: Direction) -> Result<bool, ReadError> {
+        let edge_slot = |count: usize| if direction == Direction::Forward { 0 } else { count.saturating_sub(1) };
+        self.descend(from, depth, |node| Ok(edge_slot(node.count())))?;
+        self.start_prefetch(direction);
+        self.select(edge_slot(self.leaf_entries))
     }
 
-    /// Looks ahead to the next leaf, if it is under the same branch.
-    fn look_ahead(&mut self, direction: Direction) {
+    /// Descends to the leaf for `key`, and returns the result of the binary search in it. `None` in an empty tree.
+    fn descend_to(&mut self, key: &[u8]) -> Result<Option<Result<usize, usize>>, ReadError> {
+        let Some(root) = self.begin()? else { return Ok(None) };
+        self.descend(root, 0, |node| node.child_slot(key))?;
+        let found = Node::leaf(self.leaf.as_ref().expect("a descent ends in a leaf")).and_then(|node| node.find(key));
+        found.map(Some).map_err(|damage| self.fail(self.steps[self.branches()].page, damage))
+    }
+
+    /// Starts to prefetch the next leaf, if it has the same parent.
+    fn start_prefetch(&mut self, direction: Direction) {
         let Some(Step { page, slot }) = self.branches().checked_sub(1).map(|index| self.steps[index]) else { return };
         let child = |branch| {
             let node = Node::branch(branch).ok()?;
-            node.child(beside(usize::from(slot), node.count(), direction)?).ok()
+            node.child(adjacent(usize::from(slot), node.count(), direction)?).ok()
         };
-        let next = self.source.page_at_hand(page).and_then(child);
-        let next = next.and_then(|number| self.source.page_at_hand(number));
-        self.ahead = Ahead::new(next, self.leaf_entries);
-    }
-
-    /// Takes hold of a leaf; returns how many entries it has, at least one.
-    fn enter_leaf(&mut self, number: PageNumber) -> Result<usize, ReadError> {
-        let page = self.source.page(number)?;
-        let count = match Node::leaf(&page) {
-            Ok(node) if node.count() > 0 => node.count(),
-            Ok(_) => return Err(self.fail(number, Damage("a leaf without entries"))),
-            Err(damage) => return Err(self.fail(number, damage)),
-        };
-        self.steps[self.branches()] = Step { page: number, slot: 0 };
-        (self.leaf, self.leaf_entries) = (Some(page), count);
-        Ok(count)
+        let next = self.source.cached_page(page).and_then(child);
+        let next = next.and_then(|number| self.source.cached_page(number));
+        self.prefetch = Prefetch::new(next, self.leaf_entries);
     }
 
     #[inline]
     fn step_to(&mut self, slot: usize) -> Result<bool, ReadError> {
-        self.ahead.step();
-        self.stand(slot)
+        self.prefetch.step();
+        self.select(slot)
     }
 
-    /// Makes an entry of the leaf the current one.
+    /// Positions the cursor at a slot of the current leaf.
     #[inline]
-    fn stand(&mut self, slot: usize) -> Result<bool, ReadError> {
+    fn select(&mut self, slot: usize) -> Result<bool, ReadError> {
         let leaf = self.leaf.as_ref().expect("the caller has entered a leaf");
         match Node::leaf(leaf).and_then(|node| node.leaf_cell(slot)) {
             Ok(cell) => {
                 let (bytes, run) = match cell.payload {
-                    Payload::Inline(value) => (value.len(), None),
-                    Payload::Overflow(first, length) => (0, Some((first, length))),
+                    CellPayload::Inline(value) => (value.len(), None),
+                    CellPayload::Overflow(first, length) => (0, Some((first, length))),
                 };
                 self.entry = EntryPlace {
                     slot,
@@ -332,57 +351,53 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
                     run,
                     version: cell.version,
                 };
-                self.standing = Standing::AtEntry;
+                self.state = CursorState::AtEntry;
                 Ok(true)
             }
             Err(damage) => Err(self.fail(self.steps[self.branches()].page, damage)),
         }
     }
 
-    /// Goes to the nearest entry of the leaf beside the current one.
+    /// Moves to the nearest entry of the adjacent leaf.
     fn turn_leaf(&mut self, direction: Direction) -> Result<bool, ReadError> {
-        // Should a page fail to be read on the way, the cursor must not look as if it stood at an entry.
-        self.standing = Standing::Nowhere;
-        self.leaf = None;
+        // The cursor must be unpositioned if one of the following reads fails.
+        self.reset();
         for index in (0..self.branches()).rev() {
             let Step { page: number, slot } = self.steps[index];
-            let page = self.source.page(number)?;
-            let slot = usize::from(slot);
-            let choose = |node: Node<'_>| {
-                beside(slot, node.count(), direction).map(|slot| Ok((slot, node.child(slot)?))).transpose()
-            };
-            let next = Node::branch(&page).and_then(choose).map_err(|damage| self.fail(number, damage))?;
+            let next = read_node(self.source, number, BRANCH, |node| {
+                adjacent(slot.into(), node.count(), direction).map(|slot| Ok((slot, node.child(slot)?))).transpose()
+            })?;
             if let Some((slot, child)) = next {
                 self.steps[index].slot = slot as u16;
                 return self.descend_edge(child, index + 1, direction);
             }
         }
-        Ok(self.run_off(direction))
+        self.state = if direction == Direction::Forward { CursorState::AfterLast } else { CursorState::BeforeFirst };
+        Ok(false)
     }
 }
 
 const LINES: usize = PAGE_BYTES / CACHE_LINE_BYTES;
 
-/// The leaf behind the one in which a cursor stands.
+/// The progress of prefetching the next leaf.
 #[derive(Default)]
-pub(super) struct Ahead<'a> {
+struct Prefetch<'a> {
     page: Option<&'a Page>,
     line: usize,
-    lines_a_step: usize,
+    lines_per_step: usize,
 }
 
-impl<'a> Ahead<'a> {
-    /// Looks ahead to a page, in about `steps` steps.
-    pub(super) fn new(page: Option<&'a Page>, steps: usize) -> Self {
-        Self { page, line: 0, lines_a_step: LINES.div_ceil(steps.max(1)) }
+impl<'a> Prefetch<'a> {
+    /// Spreads the prefetch of a page over about `steps` steps.
+    fn new(page: Option<&'a Page>, steps: usize) -> Self {
+        Self { page, line: 0, lines_per_step: LINES.div_ceil(steps.max(1)) }
     }
 
-    /// Asks for some lines more.
     #[inline]
-    pub(super) fn step(&mut self) {
+    fn step(&mut self) {
         let Some(page) = self.page else { return };
-        let end = (self.line + self.lines_a_step).min(LINES);
-        (self.line..end).for_each(|line| read_soon(page, line));
+        let end = (self.line + self.lines_per_step).min(LINES);
+        (self.line..end).for_each(|line| prefetch_line(page, line));
         self.line = end;
     }
 }

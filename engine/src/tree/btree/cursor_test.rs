@@ -1,4 +1,4 @@
-//! Where a cursor stands after each of its moves.
+//! The position of a cursor after each move.
 
 use std::collections::BTreeSet;
 
@@ -9,35 +9,35 @@ use super::test_store::TestStore;
 use super::{Cursor, PageRef, PageSource, ReadError, TreeState, insert};
 use crate::tree::page::Page;
 
-/// Shows the pages of a store, most of them at hand, and notes which were asked for.
-struct Watched<'s> {
+/// A page source that records reads and prefetches.
+struct RecordingSource<'s> {
     store: &'s TestStore,
-    at_hand: fn(PageNumber) -> bool,
+    cached: fn(PageNumber) -> bool,
     read: Mutex<BTreeSet<PageNumber>>,
-    looked_at: Mutex<BTreeSet<PageNumber>>,
+    prefetched: Mutex<BTreeSet<PageNumber>>,
 }
 
-impl PageSource for Watched<'_> {
+impl PageSource for RecordingSource<'_> {
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         self.read.lock().insert(number);
         self.store.page(number)
     }
 
-    fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {
-        self.looked_at.lock().insert(number);
+    fn cached_page(&self, number: PageNumber) -> Option<&Page> {
+        self.prefetched.lock().insert(number);
         match self.store.page(number) {
-            Ok(PageRef::Mapped(page)) if (self.at_hand)(number) => Some(page),
+            Ok(PageRef::Mapped(page)) if (self.cached)(number) => Some(page),
             _ => None,
         }
     }
 }
 
-/// Looking ahead changes nothing of what a walk meets, and reads no page that the walk does not come to.
+/// Prefetching does not change the result of a scan, and causes no extra reads.
 #[test]
-fn looking_ahead_reads_nothing() {
+fn prefetching_reads_nothing() {
     let (store, tree) = tree(3_000);
-    for at_hand in [|_| true, |number: PageNumber| !number.0.is_multiple_of(3), |_| false] {
-        let watched = Watched { store: &store, at_hand, read: Mutex::default(), looked_at: Mutex::default() };
+    for cached in [|_| true, |number: PageNumber| !number.0.is_multiple_of(3), |_| false] {
+        let watched = RecordingSource { store: &store, cached, read: Mutex::default(), prefetched: Mutex::default() };
         let (mut cursor, mut plain) = (Cursor::new(&watched, tree), Cursor::new(&store, tree));
         let mut there = cursor.first().unwrap();
         assert!(there && plain.first().unwrap());
@@ -49,7 +49,7 @@ fn looking_ahead_reads_nothing() {
         }
         let all = watched.read.lock().len();
         assert_eq!(all as u64, tree.pages, "each page of the tree");
-        assert!(watched.looked_at.lock().len() > all / 2 || !at_hand(PageNumber(3)), "leaves were looked ahead to");
+        assert!(watched.prefetched.lock().len() > all / 2 || !cached(PageNumber(3)), "leaves were prefetched");
         for entry in 0..3_000 {
             assert!(cursor.previous().unwrap() && plain.previous().unwrap(), "{entry}");
             assert_eq!(cursor.key(), plain.key());
@@ -102,7 +102,7 @@ fn a_cursor_that_ran_off_comes_back() {
 }
 
 #[test]
-fn a_cursor_turns_round_at_every_entry() {
+fn a_cursor_reverses_at_every_entry() {
     let (store, tree) = tree(700);
     assert!(tree.height >= 2);
     let mut cursor = Cursor::new(&store, tree);
@@ -134,8 +134,8 @@ fn seeking_between_beyond_and_before() {
 }
 
 #[test]
-#[should_panic(expected = "stands at no entry")]
-fn nowhere_is_no_key() {
+#[should_panic(expected = "is not at an entry")]
+fn an_unpositioned_cursor_has_no_key() {
     let (store, tree) = tree(1);
     let _ = Cursor::new(&store, tree).key();
 }

@@ -1,5 +1,5 @@
-//! Damaged pages: reading gives errors or wrong answers (checksums are not the tree's business), and never a panic.
-//! The whole-file check finds every flipped bit.
+//! Reading damaged pages never panics. It may return wrong answers, because checksums are the job of the store. The
+//! whole-file check finds every flipped bit.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -38,7 +38,7 @@ fn only_damage<T>(result: Result<T, ReadError>) -> Option<T> {
     }
 }
 
-/// Reads all that can be read. Nothing is said of what comes back, but that it does.
+/// Reads everything, and only checks that each read returns.
 fn read_everything(store: &TestStore, tree: &TreeState) {
     for number in (0..KEYS).step_by(17) {
         let key = key(number);
@@ -77,7 +77,7 @@ fn every_flipped_bit_is_found_and_none_panics() {
     for _ in 0..150 {
         let mut bad = store.clone();
         let number = PageNumber(random.random_range(0..bad.page_count));
-        // Headers and slots decide most, so they are hit more often than their share.
+        // Headers and slots matter most, so they are hit more often.
         let end = if random.random_bool(0.6) { PAGE_HEADER_BYTES + 60 } else { PAGE_BYTES };
         let (offset, bit) = (random.random_range(0..end), random.random_range(0..8));
         bad.page_mut(number).unwrap().bytes_mut()[offset] ^= 1 << bit;
@@ -111,7 +111,7 @@ fn pages_of_noise_never_panic() {
     }
 }
 
-/// Writing to damaged pages is for stores that verify pages at first touch; still it must not run wild.
+/// A real store verifies a page before it is written. Even without that, a write must fail cleanly.
 #[test]
 fn writing_into_damage_gives_errors() {
     let seed = std::env::var("CALAMUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(13);
@@ -145,13 +145,13 @@ fn damage_names_the_page() {
     store.page_mut(root).unwrap().bytes_mut()[8] = 5;
     let Err(error) = get(&store, &tree, &key(1)) else { panic!("damage was not seen") };
     let offset = u64::from(root.0) * PAGE_BYTES as u64;
-    let text = format!("data is damaged at byte {offset}: page {root}: not a branch where the tree has one");
+    let text = format!("data is damaged at byte {offset}: page {root}: expected a branch");
     assert_eq!(error.to_string(), text);
 }
 
-/// A state whose counts are lower than what the tree has: whatever takes something out says so in the end.
+/// If the counts of a tree are too low, every kind of removal eventually reports damage.
 #[test]
-fn counts_that_are_too_low_are_damage_when_they_run_out() {
+fn a_count_underflow_is_damage() {
     let (sound_store, tree) = sound();
     let low = TreeState { entries: 1, pages: 1, ..tree };
     let fails = |what: &str, work: &dyn Fn(&mut TestStore, &mut TreeState) -> Result<(), ReadError>| {

@@ -1,34 +1,32 @@
-//! Putting an entry.
+//! Inserting an entry: descend to the leaf, write the cell, and split pages upwards as needed.
 //!
-//! Putting keys in their order: at the right edge of a tree, without a search.
+//! Keys that arrive in ascending order skip the descent: [`append`] writes to the cached last leaf.
 //!
-//! Making two pages of one that has no room for a cell.
-//!
-//! The left page keeps its number, and its cells keep their places: only the slots of what moved go. The right page is
-//! new, and packed. At the right edge of the tree the left page stays full, so that loading in key order fills pages;
-//! elsewhere the bytes are divided as [`super::SplitPolicy`] says.
+//! In a split, the left page keeps its number and its cells do not move. The right page is new and packed. At the right
+//! edge of the tree the left page stays full, so that ordered loading fills pages. Elsewhere [`super::SplitPolicy`]
+//! divides the bytes.
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{
-    self, BODY_BYTES, Cell, Damage, MAX_INLINE_CELL_BYTES, Node, Payload, SLOT_BYTES, overflows, separator,
+    self, BODY_BYTES, BRANCH, Cell, CellPayload, LEAF, MAX_INLINE_CELL_BYTES, Node, PageDefect, SLOT_BYTES, overflows,
+    separator,
 };
-use super::overflow::{Holding, Owned, fill_run, reserve_run, reuse_run, run_pages, write_run};
-use super::rebalance::{Reach, make_room, rebalance};
-use super::remove::take_off;
+use super::overflow::{Holding, Owned, fill_run, reserve_run, reuse_run, run_pages};
+use super::rebalance::{Reach, rebalance, spill_to_sibling};
+use super::remove::subtract;
 use super::search::{Path, Step, checked_height, descend};
-use super::{MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, check_entry, damaged};
+use super::{MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, change, check_entry, damaged, read_node};
 use crate::tree::page::Page;
 
-/// A value to be put.
 #[derive(Clone, Copy)]
 enum NewValue<'v> {
     Bytes(&'v [u8]),
-    /// So many zeros.
+    /// This many zeros, for the caller to fill in later.
     Zeros(usize),
 }
 
-/// What stands in a leaf where a value is reserved.
+/// The source of reserved inline values.
 static ZEROS: [u8; MAX_INLINE_CELL_BYTES] = [0; MAX_INLINE_CELL_BYTES];
 
 impl<'v> NewValue<'v> {
@@ -39,7 +37,7 @@ impl<'v> NewValue<'v> {
         }
     }
 
-    /// Of a value that stands in a leaf.
+    /// The bytes of a value that fits into a leaf.
     fn inline(self) -> &'v [u8] {
         match self {
             Self::Bytes(bytes) => bytes,
@@ -48,13 +46,12 @@ impl<'v> NewValue<'v> {
     }
 }
 
-/// Puts an entry, and returns the version of the one that it replaces.
+/// Inserts or replaces an entry. Returns the version of the replaced entry.
 ///
-/// A value that is not longer than the one it replaces is written over it, and so is one in an overflow run that takes no
-/// more pages.
+/// The new value overwrites the old one in place if it is no longer, or if it needs no more overflow pages.
 ///
 /// # Panics
-/// When key or value are not within their limits: see [`check_entry`]. When the tree is not a plain one.
+/// If the entry fails [`check_entry`], or the tree is not plain.
 pub fn insert<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -62,22 +59,22 @@ pub fn insert<S: PageStore + ?Sized>(
     value: &[u8],
     version: TxnId,
 ) -> Result<Option<TxnId>, ReadError> {
-    insert_minding(store, tree, &mut Edge::default(), key, value, version).map(|put| put.previous)
+    insert_with_last_leaf(store, tree, &mut Edge::default(), key, value, version).map(|put| put.previous)
 }
 
-/// What putting an entry came to.
+/// The result of [`insert_with_last_leaf`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Put {
-    /// The version of the entry that it replaced.
+    /// The version of the replaced entry.
     pub previous: Option<TxnId>,
-    /// Where it was put, unless that was the first entry of the tree. A split may have moved it from there.
+    /// The position of the entry before any split. `None` for the first entry of a tree.
     pub place: Option<Step>,
-    /// Whether it is a new entry behind all others in its leaf, and its leaf the last of the tree.
+    /// The key is new, and the greatest in the tree.
     at_edge: bool,
 }
 
-/// As [`insert`], and says where; afterwards `edge` is that of the tree, if the entry was put there.
-pub fn insert_minding<S: PageStore + ?Sized>(
+/// Like [`insert`], but also returns the position. If the key is the new maximum, caches the last leaf in `edge`.
+pub fn insert_with_last_leaf<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
     edge: &mut Edge,
@@ -86,15 +83,15 @@ pub fn insert_minding<S: PageStore + ?Sized>(
     version: TxnId,
 ) -> Result<Put, ReadError> {
     store.note_mutation();
-    edge.forget();
+    *edge = Edge::default();
     let put = put_entry(store, tree, key, NewValue::Bytes(value), version)?;
     if put.at_edge {
-        edge.find(&*store, tree)?;
+        *edge = Edge::find(store, tree)?;
     }
     Ok(put)
 }
 
-/// As [`insert`], of a value into a tree of values: a part of another operation.
+/// Inserts a value into a tree of values. Does not count as a separate mutation.
 pub(super) fn insert_value<S: PageStore + ?Sized>(
     store: &mut S,
     values: &mut TreeState,
@@ -104,7 +101,7 @@ pub(super) fn insert_value<S: PageStore + ?Sized>(
     put_entry(store, values, value, NewValue::Bytes(&[]), version).map(|put| put.previous)
 }
 
-/// As [`insert`], with a value of so many zeros. It is there to be filled: [`locate`](super::locate) says where.
+/// Like [`insert`], with a value of zeros. The caller finds it with [`locate`](super::locate) and fills it in.
 pub fn reserve<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -115,6 +112,11 @@ pub fn reserve<S: PageStore + ?Sized>(
     store.note_mutation();
     put_entry(store, tree, key, NewValue::Zeros(length_bytes), version).map(|put| put.previous)
 }
+#[inline]
+fn assert_insertable(tree: &TreeState, key: &[u8], value_bytes: usize) {
+    check_entry(key, value_bytes).unwrap_or_else(|error| panic!("{error}"));
+    assert!(tree.kind == TreeKind::Plain, "insert needs a plain tree");
+}
 
 fn put_entry<S: PageStore + ?Sized>(
     store: &mut S,
@@ -123,14 +125,11 @@ fn put_entry<S: PageStore + ?Sized>(
     value: NewValue<'_>,
     version: TxnId,
 ) -> Result<Put, ReadError> {
-    if let Err(error) = check_entry(key, value.len()) {
-        panic!("{error}");
-    }
-    assert!(tree.kind == TreeKind::Plain, "a value is put into a plain tree");
-    let path = tree.root.map(|root| descend(&*store, root, tree, key)).transpose()?;
+    assert_insertable(tree, key, value.len());
+    let path = tree.root.map(|root| descend(store, root, tree, key)).transpose()?;
     match path {
         Some((path, true)) => {
-            // It changes in any case: from here on it is the batch's own, which is found at once.
+            // The leaf changes in any case. Copy it now, so that later reads find it among the batch's pages.
             store.page_mut(path.leaf().page)?;
             let (old_version, payload) = replace_payload(store, tree, path.leaf(), key, value)?;
             replace_cell(store, tree, &path, &Cell::leaf(key, version, payload))?;
@@ -138,7 +137,7 @@ fn put_entry<S: PageStore + ?Sized>(
         }
         path => {
             let path = path.as_ref().map(|(path, _)| path);
-            let at_edge = path.map_or(Ok(true), |path| is_at_edge(&*store, path))?;
+            let at_edge = path.map_or(Ok(true), |path| is_at_edge(store, path))?;
             let payload = write_payload(store, tree, key, value)?;
             put_new_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
             Ok(Put { previous: None, place: path.map(Path::leaf), at_edge })
@@ -146,18 +145,13 @@ fn put_entry<S: PageStore + ?Sized>(
     }
 }
 
-/// Whether a path ends behind all entries of the tree.
+/// Whether a path ends after the last entry of the tree.
 fn is_at_edge<S: PageStore + ?Sized>(store: &S, path: &Path) -> Result<bool, ReadError> {
-    if !path.rightmost {
-        return Ok(false);
-    }
-    let Step { page: number, slot } = path.leaf();
-    let page = store.page(number)?;
-    let count = Node::leaf(&page).map(|node| node.count()).map_err(|damage| damaged(store, number, damage))?;
-    Ok(usize::from(slot) == count)
+    let Step { page, slot } = path.leaf();
+    Ok(path.rightmost && read_node(store, page, LEAF, |node| Ok(node.count() == usize::from(slot)))?)
 }
 
-/// Puts the cell of a key that is not there, at the end of the path to where it would be; `None` in an empty tree.
+/// Inserts the cell of a new key at the end of `path`, which is `None` in an empty tree.
 pub(super) fn put_new_cell<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -166,7 +160,7 @@ pub(super) fn put_new_cell<S: PageStore + ?Sized>(
 ) -> Result<(), ReadError> {
     tree.entries += 1;
     if let Some(path) = path {
-        return put_in_leaf(store, tree, path.steps(), path.leaf().slot, cell, path.rightmost);
+        return put_in_leaf(store, tree, path, cell, path.rightmost);
     }
     let root = new_page(store, tree, 0)?;
     change(store, root, |page| node::append(page, cell))?;
@@ -174,7 +168,7 @@ pub(super) fn put_new_cell<S: PageStore + ?Sized>(
     Ok(())
 }
 
-/// Puts a cell in place of the one at the end of `path`, which has the same key.
+/// Replaces the cell at the end of `path` with a cell of the same key.
 pub(super) fn replace_cell<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -183,60 +177,41 @@ pub(super) fn replace_cell<S: PageStore + ?Sized>(
 ) -> Result<(), ReadError> {
     let leaf = path.leaf();
     let slot = usize::from(leaf.slot);
-    let used_before = used_bytes(&*store, leaf.page)?;
+    let used_bytes = |store: &S| read_node(store, leaf.page, LEAF, |node| Ok(node.used_bytes()));
+    let used_before = used_bytes(store)?;
     if !change(store, leaf.page, |page| node::replace(page, slot, cell))? {
         change(store, leaf.page, |page| node::remove(page, slot..slot + 1))?;
-        return put_in_leaf(store, tree, path.steps(), leaf.slot, cell, false);
+        return put_in_leaf(store, tree, path, cell, false);
     }
-    if used_bytes(&*store, leaf.page)? < used_before {
+    if used_bytes(store)? < used_before {
         rebalance(store, tree, path.steps(), Reach::WhileUnderfull)?;
     }
     Ok(())
 }
 
-fn used_bytes<S: PageStore + ?Sized>(store: &S, leaf: PageNumber) -> Result<usize, ReadError> {
-    let page = store.page(leaf)?;
-    Node::leaf(&page).map(|node| node.used_bytes()).map_err(|damage| damaged(store, leaf, damage))
-}
-
-/// Puts an entry before `slot` of the leaf at the end of `path`. Where there is no room, siblings are asked before the
-/// leaf is split; but not at the right edge of the tree, where loading in key order fills pages by itself.
+/// Inserts a cell at the end of `path`. A full leaf tries to move cells to a sibling before it splits. The last leaf
+/// splits at once, because ordered loading fills its pages anyway.
 fn put_in_leaf<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
-    path: &[Step],
-    slot: u16,
+    path: &Path,
     cell: &Cell<'_>,
     rightmost: bool,
 ) -> Result<(), ReadError> {
-    let leaf = path.last().expect("a tree with a root has a path").page;
+    let (Step { page: leaf, slot }, path) = (path.leaf(), path.steps());
     if change(store, leaf, |page| node::insert(page, usize::from(slot), cell))? {
         return Ok(());
     }
-    if rightmost || !make_room(store, path)? {
+    if rightmost || !spill_to_sibling(store, path)? {
         return put(store, tree, path, slot, cell, rightmost);
     }
     let root = tree.root.expect("the tree has a leaf");
-    let (path, _) = descend(&*store, root, tree, cell.key())?;
+    let (path, _) = descend(store, root, tree, cell.key())?;
     put(store, tree, path.steps(), path.leaf().slot, cell, false)
 }
 
-/// Changes a page; damage met there becomes an error that names it.
-pub(super) fn change<S: PageStore + ?Sized, T>(
-    store: &mut S,
-    number: PageNumber,
-    apply: impl FnOnce(&mut crate::tree::page::Page) -> Result<T, super::node::Damage>,
-) -> Result<T, ReadError> {
-    let result = apply(store.page_mut(number)?);
-    result.map_err(|damage| damaged(&*store, number, damage))
-}
-
-/// A new, empty page of the tree.
-pub(super) fn new_page<S: PageStore + ?Sized>(
-    store: &mut S,
-    tree: &mut TreeState,
-    level: u8,
-) -> Result<PageNumber, ReadError> {
+/// Allocates and formats an empty page.
+fn new_page<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState, level: u8) -> Result<PageNumber, ReadError> {
     let number = store.allocate(1)?;
     tree.pages += 1;
     node::format(store.page_mut(number)?, level);
@@ -248,16 +223,16 @@ fn write_payload<'v, S: PageStore + ?Sized>(
     tree: &mut TreeState,
     key: &[u8],
     value: NewValue<'v>,
-) -> Result<Payload<'v>, ReadError> {
+) -> Result<CellPayload<'v>, ReadError> {
     if !overflows(key.len(), value.len()) {
-        return Ok(Payload::Inline(value.inline()));
+        return Ok(CellPayload::Inline(value.inline()));
     }
-    let first = match value {
-        NewValue::Bytes(bytes) => write_run(store, bytes)?,
-        NewValue::Zeros(length) => reserve_run(store, length)?,
-    };
+    let first = reserve_run(store, value.len())?;
+    if let NewValue::Bytes(bytes) = value {
+        fill_run(store, first, bytes)?;
+    }
     tree.pages += u64::from(run_pages(value.len()));
-    Ok(Payload::Overflow(first, u32::try_from(value.len()).expect("a value is at most 8 MiB")))
+    Ok(CellPayload::Overflow(first, u32::try_from(value.len()).expect("a value is at most 8 MiB")))
 }
 
 /// Frees or reuses the run of the entry at `leaf`, writes the new value's run, and returns the old version.
@@ -267,8 +242,8 @@ fn replace_payload<'v, S: PageStore + ?Sized>(
     leaf: Step,
     key: &[u8],
     value: NewValue<'v>,
-) -> Result<(TxnId, Payload<'v>), ReadError> {
-    let (old_version, old) = read_holding(&*store, tree.kind, leaf)?;
+) -> Result<(TxnId, CellPayload<'v>), ReadError> {
+    let (old_version, old) = read_holding(store, tree.kind, leaf)?;
     if let Owned::Run(first, length) = old.owned
         && overflows(key.len(), value.len())
         && run_pages(value.len()) <= run_pages(length as usize)
@@ -278,29 +253,27 @@ fn replace_payload<'v, S: PageStore + ?Sized>(
         if let NewValue::Bytes(bytes) = value {
             fill_run(store, first, bytes)?;
         }
-        take_off(store, leaf.page, &mut tree.pages, u64::from(pages - run_pages(value.len())))?;
+        subtract(store, leaf.page, &mut tree.pages, u64::from(pages - run_pages(value.len())))?;
         let length = u32::try_from(value.len()).expect("a value is at most 8 MiB");
-        return Ok((old_version, Payload::Overflow(first, length)));
+        return Ok((old_version, CellPayload::Overflow(first, length)));
     }
     old.release(store, tree, leaf.page)?;
     Ok((old_version, write_payload(store, tree, key, value)?))
 }
 
-/// The version of an entry, and what it holds.
+/// Returns the version of an entry, and the pages and values that it owns.
 pub(super) fn read_holding<S: PageStore + ?Sized>(
     store: &S,
     kind: TreeKind,
     leaf: Step,
 ) -> Result<(TxnId, Holding), ReadError> {
-    let page = store.page(leaf.page)?;
-    let read = |node: Node<'_>| {
+    read_node(store, leaf.page, LEAF, |node| {
         let cell = node.leaf_cell(usize::from(leaf.slot))?;
         Ok((cell.version, Holding::of(kind, &cell)?))
-    };
-    Node::leaf(&page).and_then(read).map_err(|damage| damaged(store, leaf.page, damage))
+    })
 }
 
-/// Puts a cell before `slot` of the page at the end of `path`, splitting pages upwards as needed.
+/// Inserts a cell at `slot` of the last page of `path`, splitting pages upwards as needed.
 fn put<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -332,45 +305,38 @@ fn put<S: PageStore + ?Sized>(
     }
 }
 
-/// The last leaf of a tree, if it is known. It is known until the tree is changed by whoever does not mind it.
+/// The rightmost leaf, cached for ordered appends. Any other change clears it.
 #[derive(Clone, Copy, Default)]
 pub struct Edge(Option<PageNumber>);
 
 impl Edge {
-    /// Forgets it.
-    pub(super) fn forget(&mut self) {
-        self.0 = None;
-    }
-
-    /// Finds it.
-    pub(super) fn find<S: PageStore + ?Sized>(&mut self, store: &S, tree: &TreeState) -> Result<(), ReadError> {
-        let Some(mut number) = tree.root else { return Ok(()) };
+    fn find<S: PageStore + ?Sized>(store: &S, tree: &TreeState) -> Result<Self, ReadError> {
+        let Some(mut number) = tree.root else { return Ok(Self(None)) };
         for _ in 1..checked_height(store, number, tree)? {
-            let page = store.page(number)?;
-            let last = |node: Node<'_>| node.child(node.count().checked_sub(1).ok_or(Damage("a page without cells"))?);
-            number = Node::branch(&page).and_then(last).map_err(|damage| damaged(store, number, damage))?;
+            let last =
+                |node: Node<'_>| node.child(node.count().checked_sub(1).ok_or(PageDefect("a page without cells"))?);
+            number = read_node(store, number, BRANCH, last)?;
         }
-        self.0 = Some(number);
-        Ok(())
+        Ok(Self(Some(number)))
     }
 }
 
-/// What [`append`] came to.
+/// The result of [`append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Appended {
-    /// The entry is there, at this place.
+    /// The entry was written at this position.
     Done(Step),
-    /// It is not, but its key is above all others of the tree.
+    /// The key is the new maximum, but the entry does not fit into the last leaf.
     NoRoom,
-    /// Nothing is known of it.
+    /// The key is not known to be the new maximum.
     NotAtEdge,
 }
 
-/// Puts an entry whose key is above all others of the tree, if that is known of it, its value goes into a leaf, and the
-/// last one has room. Otherwise nothing changes, and the entry is [`insert`](super::insert)'s.
+/// Appends an entry to the cached last leaf, if its key is the new maximum and the entry fits. Otherwise nothing
+/// changes, and the caller falls back to [`insert`].
 ///
 /// # Panics
-/// When key or value are not within their limits: see [`check_entry`]. When the tree is not a plain one.
+/// As [`insert`].
 pub fn append<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -379,24 +345,17 @@ pub fn append<S: PageStore + ?Sized>(
     value: &[u8],
     version: TxnId,
 ) -> Result<Appended, ReadError> {
-    if let Err(error) = check_entry(key, value.len()) {
-        panic!("{error}");
-    }
-    assert!(tree.kind == TreeKind::Plain, "a value is put into a plain tree");
+    assert_insertable(tree, key, value.len());
     let Some(leaf) = edge.0 else { return Ok(Appended::NotAtEdge) };
-    let page = store.page(leaf)?;
-    let place = |node: Node<'_>| {
+    let place = read_node(store, leaf, LEAF, |node| {
         let count = node.count();
-        let above = count > 0 && node.key(count - 1)? < key;
-        Ok(above.then_some(count))
-    };
-    let place = Node::leaf(&page).and_then(place).map_err(|damage| damaged(&*store, leaf, damage))?;
-    drop(page);
+        Ok((count > 0 && node.key(count - 1)? < key).then_some(count))
+    })?;
     let Some(slot) = place else { return Ok(Appended::NotAtEdge) };
     if overflows(key.len(), value.len()) {
         return Ok(Appended::NoRoom);
     }
-    let cell = Cell::leaf(key, version, Payload::Inline(value));
+    let cell = Cell::leaf(key, version, CellPayload::Inline(value));
     if !change(store, leaf, |page| node::insert(page, slot, &cell))? {
         return Ok(Appended::NoRoom);
     }
@@ -405,23 +364,22 @@ pub fn append<S: PageStore + ?Sized>(
     Ok(Appended::Done(Step { page: leaf, slot: slot as u16 }))
 }
 
-/// What a split gives to the branch above.
-pub(super) struct Split {
-    /// Everything in the right page is at or above it, and everything in the left page below it.
-    pub(super) separator: Vec<u8>,
+/// The entry that a split adds to the parent.
+struct Split {
+    /// Greater than all keys of the left page, and not greater than any key of the right page.
+    separator: Vec<u8>,
     /// The new page.
-    pub(super) right: PageNumber,
+    right: PageNumber,
 }
 
-/// Where the cells go, the new one counted among them.
-struct Plan {
-    /// How many cells the left page has in the end.
+struct SplitPlan {
+    /// The number of cells that end up in the left page, possibly including the new cell.
     left: usize,
     separator: Vec<u8>,
 }
 
-/// Splits a page and puts `cell` before `slot` of it, into whichever half that is.
-pub(super) fn split<S: PageStore + ?Sized>(
+/// Splits a page and inserts `cell` at `slot`, in whichever half contains that slot.
+fn split<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
     number: PageNumber,
@@ -430,15 +388,13 @@ pub(super) fn split<S: PageStore + ?Sized>(
     cell: &Cell<'_>,
     rightmost: bool,
 ) -> Result<Split, ReadError> {
-    if level == 0 && rightmost {
-        let leaf = store.page(number)?;
-        let separator = beyond_all(&leaf, slot, cell).map_err(|damage| damaged(&*store, number, damage))?;
-        drop(leaf);
-        if let Some(separator) = separator {
-            let right = new_page(store, tree, level)?;
-            change(store, right, |page| node::append(page, cell))?;
-            return Ok(Split { separator, right });
-        }
+    if level == LEAF
+        && rightmost
+        && let Some(separator) = read_node(store, number, LEAF, |node| separator_at_end(node, slot, cell))?
+    {
+        let right = new_page(store, tree, level)?;
+        change(store, right, |page| node::append(page, cell))?;
+        return Ok(Split { separator, right });
     }
     let old: Page = (*store.page(number)?).clone();
     let percent = usize::from(store.split_policy().percent);
@@ -466,35 +422,37 @@ pub(super) fn split<S: PageStore + ?Sized>(
     Ok(Split { separator: plan.separator, right })
 }
 
-/// What separates the leaf from a cell that comes behind all of it; `None` if the cell does not.
-fn beyond_all(leaf: &Page, slot: usize, cell: &Cell<'_>) -> Result<Option<Vec<u8>>, Damage> {
-    let node = Node::leaf(leaf)?;
+/// The separator between a leaf and a new cell, if the cell sorts after all its entries.
+fn separator_at_end(node: Node<'_>, slot: usize, cell: &Cell<'_>) -> Result<Option<Vec<u8>>, PageDefect> {
     let Some(last) = slot.checked_sub(1).filter(|_| slot == node.count()) else { return Ok(None) };
     Ok(Some(separator(node.key(last)?, cell.key()).to_vec()))
 }
 
-/// Where a cell stands in the old page, by its place among all cells, the new one at `new` among them.
+/// Maps an index that counts the new cell (at `new`) to a slot of the old page.
 fn old_slot(index: usize, new: usize) -> usize {
     if index < new { index } else { index - 1 }
 }
 
-fn plan(node: &Node<'_>, slot: usize, cell: &Cell<'_>, rightmost: bool, percent: usize) -> Result<Plan, Damage> {
+fn plan(
+    node: &Node<'_>,
+    slot: usize,
+    cell: &Cell<'_>,
+    rightmost: bool,
+    percent: usize,
+) -> Result<SplitPlan, PageDefect> {
     let total_cells = node.count() + 1;
     let least = if node.is_leaf() { 1 } else { 2 };
     if total_cells < 2 * least {
-        return Err(Damage("too few cells to split, yet no room"));
+        return Err(PageDefect("too few cells to split, yet no free space"));
     }
-    let size = |index: usize| -> Result<usize, Damage> {
+    let size = |index: usize| -> Result<usize, PageDefect> {
         let bytes = if index == slot { cell.len() } else { node.cell_bytes(old_slot(index, slot))? };
         Ok(bytes + SLOT_BYTES)
     };
     let left = if rightmost && slot == node.count() {
         total_cells - least
     } else {
-        let mut total_bytes = 0;
-        for index in 0..total_cells {
-            total_bytes += size(index)?;
-        }
+        let total_bytes = (0..total_cells).map(size).sum::<Result<usize, _>>()?;
         let target = total_bytes * percent / 100;
         let (mut best, mut best_distance, mut bytes) = (None, usize::MAX, 0);
         for index in 0..total_cells - least {
@@ -504,9 +462,9 @@ fn plan(node: &Node<'_>, slot: usize, cell: &Cell<'_>, rightmost: bool, percent:
                 (best, best_distance) = (Some(index + 1), bytes.abs_diff(target));
             }
         }
-        best.ok_or(Damage("cells longer than cells can be"))?
+        best.ok_or(PageDefect("oversized cells"))?
     };
     let key = |index: usize| if index == slot { Ok(cell.key()) } else { node.key(old_slot(index, slot)) };
     let separator = if node.is_leaf() { separator(key(left - 1)?, key(left)?) } else { key(left)? };
-    Ok(Plan { left, separator: separator.to_vec() })
+    Ok(SplitPlan { left, separator: separator.to_vec() })
 }

@@ -1,37 +1,35 @@
-//! B+trees over pages. A tree knows pages only through [`PageSource`] and [`PageStore`]: whether they come from the
-//! map of the data file, from a version in memory or from a test's `HashMap` is not its business.
+//! B+trees over pages. A tree accesses pages only through [`PageSource`] and [`PageStore`], so they may come from the
+//! mapped data file, from versions in memory, or from a test's `HashMap`.
 //!
-//! What holds, and is kept by every operation that returns without an error (after an error the caller drops the whole
-//! change):
-//! - all leaves are at the same depth; a page is reached from exactly one place;
-//! - keys ascend strictly within a page, and lie within the bounds that the branches above it set;
-//! - no page of a tree is empty, and a root that is a branch has at least two children; a tree without entries has no
-//!   page at all;
-//! - how full pages are is a goal (at least a quarter, and no three leaves side by side that fit into two, where one of
-//!   them was last changed by taking something out; but for the right edge and where long keys leave no room to move a
-//!   separator), not an invariant;
-//! - in a multi-value tree, the values of a key ascend strictly too, and a key has at least one;
-//! - pages have no links to siblings: a change touches the path to a leaf, and no more.
+//! Every successful operation preserves these invariants. After an error, the caller rolls the whole change back.
+//! - All leaves have the same depth, and exactly one reference points to each page.
+//! - Keys ascend strictly within a page, and lie within the bounds set by its ancestors.
+//! - No page is empty, and a root branch has at least two children. An empty tree has no pages.
+//! - In a multi-value tree, each key has at least one value, and its values ascend strictly.
+//! - Pages have no sibling links, so a change stays on the path to a leaf.
 //!
-//! Bytes that a page does not use (gap, dead bytes, the end of the last page of an overflow run) keep whatever was
-//! there before. Damaged bytes give [`StorageError::Corrupted`], in reading operations always, never a panic.
+//! The fill factor is a goal, not an invariant: pages are at least a quarter full, and a removal does not leave three
+//! adjacent leaves that would fit into two. The exceptions are the right edge of the tree, and branches whose long keys
+//! leave no space for a new separator.
+//!
+//! Unused bytes of a page keep their old content. Reading a damaged page returns [`StorageError::Corrupted`] and never
+//! panics.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `node`, `node_mut` | the layout of a page; reading it; changing it |
+//! | `state` | the root, height and counts of a tree |
+//! | `node` | the page layout; reading and changing one page |
 //! | `search` | descent, `get`, `locate` |
-//! | `insert`, `split`, `edge` | putting an entry; making two pages of one; putting entries in key order |
-//! | `remove`, `rebalance`, `range` | taking out an entry; joining pages; taking out many |
-//! | `part` | how far a part of a range goes |
-//! | `settle` | moving pages to free places below them |
-//! | `overflow`, `value` | long values; reading values |
-//! | [`multi`] | trees with many values under a key |
-//! | `owned` | the pages that an entry has besides its cell |
-//! | `cursor`, `bounded`, `ahead` | walking in both directions: over all of a tree, or a part |
-//! | `count` | how many entries a part has |
-//! | `check` | proving all of the above |
+//! | `insert` | insertion, ordered appends, page splits |
+//! | `remove` | removal of an entry, a range or a whole tree |
+//! | `rebalance` | merging siblings, and moving cells between them |
+//! | `overflow`, `value` | pages that an entry owns; reading values |
+//! | `cursor`, `range` | traversal of a tree; iterating over, counting and dividing a range |
+//! | [`multi`] | trees with many values per key |
+//! | `settle` | moving pages towards the start of the file |
+//! | `check` | verification of the invariants |
 //!
-//! What is not at the crate's root is for tools and tests, and not covered by [what is promised](crate#what-is-stable).
+//! Paths through this module are for tools and tests, and are not [stable](crate#what-is-stable).
 
 mod check;
 mod cursor;
@@ -71,35 +69,42 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) use check::{TreeVisitor, check_tree};
-pub use cursor::Cursor;
-pub use insert::{Appended, Edge, Put, append, insert, insert_minding, reserve};
+pub(crate) use cursor::CursorState;
+pub use cursor::{Cursor, KeyValue};
+pub use insert::{Appended, Edge, Put, append, insert, insert_with_last_leaf, reserve};
 #[cfg(test)]
 pub(crate) use node as node_mut;
-pub use range::{Range, RangePart, count_range, first_part, prefix_end};
+pub use range::{Entries, Range, RangePart, count_range, first_part, prefix_end};
+pub(crate) use remove::is_empty_range;
 pub use remove::{destroy, remove, remove_range};
 pub use search::{Step, ValueLocation, get, locate, locate_at};
-pub use settle::{SettleLimits, SettlePlace, Settled, key_behind_leaf, settle_leaf};
+pub use settle::{SettleLimits, SettlePlace, Settled, key_after_leaf, settle_leaf};
 pub use state::{TreeKind, TreeState};
 pub use value::{Chunks, Entry, Value, ValueChunk};
+#[doc(hidden)]
+#[deprecated(note = "use `insert_with_last_leaf` and `key_after_leaf`")]
+pub use {insert_with_last_leaf as insert_minding, key_after_leaf as key_behind_leaf};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
-use crate::tree::page::Page;
+use crate::tree::page::{PAGE_BYTES, Page};
+use node::{Node, PageDefect};
 
 /// The longest key, in bytes.
 pub const MAX_KEY_BYTES: usize = 2048;
 /// The longest value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 
-/// The most levels that a tree can have. Every level at least doubles the pages, but for long keys; 2^32 pages is all.
+/// The maximum height of a tree. A file has at most 2^32 pages, and each level at least doubles the page count, except
+/// with very long keys.
 pub const MAX_HEIGHT: usize = 32;
 
-/// Why bytes cannot be an entry.
+/// Why a key or a value is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The empty key is not one.
+    /// The key is empty.
     #[error("the key is empty; a key has 1 to {MAX_KEY_BYTES} bytes")]
     Empty,
     /// A key longer than [`MAX_KEY_BYTES`].
@@ -110,7 +115,7 @@ pub enum KeyError {
     ValueTooLong(usize),
 }
 
-/// Whether an entry can be put into a tree. The operations here take this for granted and panic otherwise.
+/// Checks the lengths of a key and its value. The operations of this module panic on entries that fail this check.
 pub fn check_entry(key: &[u8], value_bytes: usize) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Empty),
@@ -120,7 +125,7 @@ pub fn check_entry(key: &[u8], value_bytes: usize) -> Result<(), KeyError> {
     }
 }
 
-/// A page that stays readable as long as this lives: a slice of the map, or a version in memory.
+/// A reference that keeps a page readable.
 #[derive(Clone)]
 pub enum PageRef<'a> {
     /// In the map of the data file.
@@ -144,16 +149,16 @@ impl Deref for PageRef<'_> {
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The disk, or what stands on it.
+    /// An I/O error, or damaged data.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The reader was expired to free memory: open a new one.
     #[error("this reader was expired to free memory, after it held its snapshot for too long; open a new one")]
     Expired,
-    /// The tree is of another kind than the operation is for; which kind it is.
+    /// The operation does not support trees of this kind.
     #[error("{}", describe_kind(*.0))]
     OtherKind(TreeKind),
-    /// The batch that changes the tree has no room for more; why. The tree is left in the middle of the operation.
+    /// The batch has reached the limit that the text describes. The operation is left half done.
     #[error("{0}")]
     NoRoom(String),
 }
@@ -167,9 +172,9 @@ fn describe_kind(kind: TreeKind) -> &'static str {
     }
 }
 
-/// Sees any source as a trait object; implemented for all of them.
+/// Converts a possibly unsized source to a trait object. Implemented for all sources.
 pub trait AsPageSource {
-    /// This source, its type forgotten.
+    /// Returns the source as a trait object.
     fn as_page_source(&self) -> &dyn PageSource;
 }
 
@@ -179,28 +184,35 @@ impl<S: PageSource> AsPageSource for S {
     }
 }
 
-/// Where a tree reads pages.
+/// Read access to the pages of one state.
 pub trait PageSource: AsPageSource {
-    /// The page of this number in the state that this source shows. A number that is not in the state gives
-    /// [`StorageError::Corrupted`]: it came from a damaged page.
+    /// Returns a page. A number outside the state can only come from a damaged page, and returns
+    /// [`StorageError::Corrupted`].
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError>;
 
-    /// The page, if it can be had without reading, checking or waiting for anything: for whoever would only like it to be
-    /// near. `None` says nothing.
+    /// Returns the page if that needs no I/O, verification or waiting. Only for prefetching: `None` does not mean that
+    /// there is no page.
+    fn cached_page(&self, number: PageNumber) -> Option<&Page> {
+        #[expect(deprecated, reason = "a source may implement only the old name")]
+        self.page_at_hand(number)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `cached_page`")]
     fn page_at_hand(&self, _number: PageNumber) -> Option<&Page> {
         None
     }
 
-    /// The file that errors name.
+    /// The file name to report in errors.
     fn file(&self) -> &Path {
         Path::new("data")
     }
 }
 
-/// Where pages are split that are not at the right edge of their tree.
+/// Where to split pages, except at the right edge of a tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SplitPolicy {
-    /// How much of the bytes stays in the left page, in percent.
+    /// The percentage of the bytes that stays in the left page.
     pub percent: u8,
 }
 
@@ -210,19 +222,20 @@ impl Default for SplitPolicy {
     }
 }
 
-/// Where a tree writes pages. Dropping a change as a whole (a savepoint) is the store's business, not the tree's.
+/// Write access to pages. Rollback is the job of the store, not of the tree.
 pub trait PageStore: PageSource {
-    /// The page, to change. The first call for a page in a batch makes a private copy.
+    /// Returns a page for writing. The first call for a page in a batch makes a private copy.
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
-    /// The page, to be written whole: it is zeros behind its checksum, and what was in it is not copied.
+    /// Returns a page that the caller rewrites completely. It is zeroed after the checksum; the old content is not
+    /// copied.
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         let page = self.page_mut(number)?;
         page.bytes_mut()[8..].fill(0);
         Ok(page)
     }
-    /// Takes a run of `count` pages that follow each other; each is zeroed. Returns the first.
+    /// Allocates `count` consecutive zeroed pages and returns the first.
     fn allocate(&mut self, count: u32) -> Result<PageNumber, ReadError>;
-    /// Gives a run of pages back.
+    /// Frees a run of pages.
     fn free(&mut self, first: PageNumber, count: u32) -> Result<(), ReadError>;
 
     /// Where to split pages.
@@ -230,13 +243,34 @@ pub trait PageStore: PageSource {
         SplitPolicy::default()
     }
 
-    /// Called once by each operation that changes a tree: who replicates pages never comes here.
+    /// Counts executed changes, one call per operation. The count stays 0 on followers.
     fn note_mutation(&mut self) {}
 }
 
-/// Makes an error of damage found in a page.
+/// Converts damage to an error that names the file and the page.
 #[cold]
-fn damaged<S: PageSource + ?Sized>(source: &S, number: PageNumber, damage: node::Damage) -> ReadError {
-    let offset = u64::from(number.0) * crate::tree::page::PAGE_BYTES as u64;
+fn damaged<S: PageSource + ?Sized>(source: &S, number: PageNumber, damage: PageDefect) -> ReadError {
+    let offset = u64::from(number.0) * PAGE_BYTES as u64;
     StorageError::corrupted(source.file(), offset, format!("page {number}: {}", damage.0)).into()
+}
+
+/// Calls `read` on a page at the given level, and reports any damage with the page's number.
+#[inline(always)]
+fn read_node<S: PageSource + ?Sized, T>(
+    source: &S,
+    number: PageNumber,
+    level: u8,
+    read: impl FnOnce(Node<'_>) -> Result<T, PageDefect>,
+) -> Result<T, ReadError> {
+    let page = source.page(number)?;
+    Node::at_level(&page, level).and_then(read).map_err(|damage| damaged(source, number, damage))
+}
+
+/// Calls `apply` on a writable page, and reports any damage with the page's number.
+fn change<S: PageStore + ?Sized, T>(
+    store: &mut S,
+    number: PageNumber,
+    apply: impl FnOnce(&mut Page) -> Result<T, PageDefect>,
+) -> Result<T, ReadError> {
+    apply(store.page_mut(number)?).map_err(|damage| damaged(store, number, damage))
 }

@@ -1,7 +1,6 @@
 //! Random operations on a tree and on a `BTreeMap` must agree; after each run the whole-file check must be clean.
 //!
-//! `CALAMUS_CASES` sets how many runs there are. A failure prints the operations, made as few and small as possible,
-//! and the seed that proptest needs to run them again.
+//! `CALAMUS_CASES` sets the number of runs. A failure prints the shrunk operations and the proptest seed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,15 +16,15 @@ use super::{
 };
 use crate::tree::page::PAGE_HEADER_BYTES;
 
-type Model = BTreeMap<Vec<u8>, (TxnId, Vec<u8>)>;
+type PlainModel = BTreeMap<Vec<u8>, (TxnId, Vec<u8>)>;
 
 #[derive(Clone, Debug)]
-enum Operation {
+enum PlainOperation {
     Insert {
         key: u16,
         value_bytes: usize,
     },
-    /// A run of neighbouring keys, in order or against it.
+    /// Consecutive keys, ascending or descending.
     InsertRun {
         key: u16,
         count: u16,
@@ -49,8 +48,8 @@ enum Operation {
     Destroy,
 }
 
-/// How keys look: many short ones, all long, a mixture with lengths around every limit, or alike for so long that
-/// separators are long too: then branches have few children, and the tree many levels.
+/// Short keys, long keys, lengths around every limit, or keys with a long common prefix. The last need long separators,
+/// which makes the tree deep.
 #[derive(Clone, Copy, Debug)]
 enum KeyShape {
     Short,
@@ -69,7 +68,7 @@ fn key_bytes(shape: KeyShape, key: u16) -> Vec<u8> {
             bytes.extend_from_slice(&key.to_be_bytes());
         }
         KeyShape::Mixed => {
-            // A long common beginning, so that separators are long too, for some of them.
+            // Some keys share a long prefix, so their separators are long.
             let length = [2, 3, 9, 40, 300, 700, 1100, MAX_KEY_BYTES - 2][usize::from(key % 8)];
             let mut long = vec![b'p'; if key.is_multiple_of(5) { length } else { 0 }];
             long.extend_from_slice(&bytes);
@@ -104,31 +103,31 @@ fn bound() -> impl Strategy<Value = Bound<u16>> {
     ]
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation() -> impl Strategy<Value = PlainOperation> {
     prop_oneof![
-        30 => (0..600_u16, value_bytes()).prop_map(|(key, value_bytes)| Operation::Insert { key, value_bytes }),
+        30 => (0..600_u16, value_bytes()).prop_map(|(key, value_bytes)| PlainOperation::Insert { key, value_bytes }),
         8 => (0..600_u16, 1..120_u16, 0..300_usize, any::<bool>()).prop_map(
-            |(key, count, value_bytes, descending)| Operation::InsertRun { key, count, value_bytes, descending }
+            |(key, count, value_bytes, descending)| PlainOperation::InsertRun { key, count, value_bytes, descending }
         ),
-        20 => (0..600_u16).prop_map(|key| Operation::Remove { key }),
-        3 => (bound(), bound()).prop_map(|(start, end)| Operation::RemoveRange { start, end }),
-        4 => (0..600_u16).prop_map(|from| Operation::Walk { from }),
-        2 => (0..120_u32).prop_map(|percent| Operation::Settle { percent }),
-        2 => Just(Operation::Reopen),
-        1 => Just(Operation::Destroy),
+        20 => (0..600_u16).prop_map(|key| PlainOperation::Remove { key }),
+        3 => (bound(), bound()).prop_map(|(start, end)| PlainOperation::RemoveRange { start, end }),
+        4 => (0..600_u16).prop_map(|from| PlainOperation::Walk { from }),
+        2 => (0..120_u32).prop_map(|percent| PlainOperation::Settle { percent }),
+        2 => Just(PlainOperation::Reopen),
+        1 => Just(PlainOperation::Destroy),
     ]
 }
 
-struct Run {
+struct PlainRun {
     store: TestStore,
     tree: TreeState,
-    model: Model,
+    model: PlainModel,
     shape: KeyShape,
     txn: u64,
     mutations: u64,
 }
 
-impl Run {
+impl PlainRun {
     fn put(&mut self, key: u16, value_bytes: usize) {
         self.txn += 1;
         let (key, value, version) = (key_bytes(self.shape, key), value_of(self.txn, value_bytes), TxnId(self.txn));
@@ -149,7 +148,7 @@ impl Run {
         self.mutations += 1;
     }
 
-    /// Writes a value into the place that is reserved for it.
+    /// Fills a reserved value.
     fn fill(&mut self, key: &[u8], value: &[u8]) {
         match locate(&self.store, &self.tree, key).unwrap().unwrap().1 {
             ValueLocation::Inline { page, offset, .. } => {
@@ -160,7 +159,7 @@ impl Run {
         }
     }
 
-    /// Moves what can be moved below a part of the file, in percent, a few pages at a time.
+    /// Moves pages into the first `percent` of the file, a few at a time.
     fn settle(&mut self, percent: u32) {
         let end = PageNumber((u64::from(self.store.page_count) * u64::from(percent) / 100) as u32);
         let limits = SettleLimits { end, pages: 40, longest_run: 30 };
@@ -170,7 +169,7 @@ impl Run {
             assert!(settled.moved <= limits.pages, "{settled:?}");
             assert_eq!(before, self.tree.pages);
             if !settled.done {
-                assert!(settled.moved > 0, "it never ends");
+                assert!(settled.moved > 0, "no progress");
                 continue;
             }
             match settled.next {
@@ -180,22 +179,22 @@ impl Run {
         }
     }
 
-    fn apply(&mut self, operation: &Operation) {
+    fn apply(&mut self, operation: &PlainOperation) {
         match operation.clone() {
-            Operation::Insert { key, value_bytes } => self.put(key, value_bytes),
-            Operation::InsertRun { key, count, value_bytes, descending } => {
+            PlainOperation::Insert { key, value_bytes } => self.put(key, value_bytes),
+            PlainOperation::InsertRun { key, count, value_bytes, descending } => {
                 for index in 0..count {
                     self.put(if descending { key + count - index } else { key + index }, value_bytes);
                 }
             }
-            Operation::Settle { percent } => self.settle(percent),
-            Operation::Remove { key } => {
+            PlainOperation::Settle { percent } => self.settle(percent),
+            PlainOperation::Remove { key } => {
                 let key = key_bytes(self.shape, key);
                 let old = remove(&mut self.store, &mut self.tree, &key).unwrap();
                 assert_eq!(old, self.model.remove(&key).map(|(version, _)| version));
                 self.mutations += 1;
             }
-            Operation::RemoveRange { start, end } => {
+            PlainOperation::RemoveRange { start, end } => {
                 let start = start.map(|key| key_bytes(self.shape, key));
                 let end = end.map(|key| key_bytes(self.shape, key));
                 let (start, end) = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
@@ -215,13 +214,13 @@ impl Run {
                 assert_eq!(removed, (before - self.model.len()) as u64);
                 self.mutations += 1;
             }
-            Operation::Walk { from } => self.walk(&key_bytes(self.shape, from)),
-            Operation::Reopen => {
+            PlainOperation::Walk { from } => self.walk(&key_bytes(self.shape, from)),
+            PlainOperation::Reopen => {
                 self.tree = TreeState::decode(&self.tree.encode()).unwrap();
                 self.store.trim();
                 self.store.allocator = crate::tree::alloc::Allocator::load(&self.store, self.store.page_count).unwrap();
             }
-            Operation::Destroy => {
+            PlainOperation::Destroy => {
                 destroy(&mut self.store, &mut self.tree).unwrap();
                 self.model.clear();
                 self.mutations += 1;
@@ -232,7 +231,7 @@ impl Run {
         assert_eq!(self.store.mutations, self.mutations);
     }
 
-    /// Walks a few entries to both sides of a key, there and back.
+    /// Scans a few entries on both sides of a key, in both directions.
     fn walk(&self, from: &[u8]) {
         let mut cursor = Cursor::new(&self.store, self.tree);
         let mut expected = self.model.range(from.to_vec()..);
@@ -279,7 +278,7 @@ impl Run {
         self.store.assert_sound(&[("tree", self.tree)]);
     }
 
-    /// Reads the bytes of a value by their place alone.
+    /// Reads a value directly from its location.
     fn read(&self, location: ValueLocation) -> Vec<u8> {
         match location {
             ValueLocation::Inline { page, offset, length } => {
@@ -315,8 +314,8 @@ proptest! {
         percent in prop_oneof![3 => Just(50_u8), 1 => 0..=100_u8],
     ) {
         let store = TestStore::with_policy(SplitPolicy { percent });
-        let (tree, model) = (TreeState::default(), Model::new());
-        let mut run = Run { store, tree, model, shape, txn: 0, mutations: 0 };
+        let (tree, model) = (TreeState::default(), PlainModel::new());
+        let mut run = PlainRun { store, tree, model, shape, txn: 0, mutations: 0 };
         for operation in &operations {
             run.apply(operation);
         }

@@ -1,7 +1,7 @@
-//! The layout of a tree page, and reading it.
+//! The layout of a tree page, and how one page is read and changed.
 //!
-//! Slots grow up from the header, cells grow down from the end. A slot is the offset of a cell and the head of its key;
-//! slots are in key order, cells stand in any order.
+//! Slots grow up from the header, and cells grow down from the end. A slot holds the offset of a cell and the head of
+//! its key. Slots are in key order; cells are in any order.
 //!
 //! ```text
 //! 0            16                          cells start                              8192
@@ -12,7 +12,7 @@
 //!
 //! slot:         0          2                       6
 //!               +----------+-----------------------+
-//!               | offset   | head: the first bytes |   zeros behind a shorter key
+//!               | offset   | head: the first bytes |   zeros after a shorter key
 //!               | u16 LE   | of the key, 4 bytes   |
 //!               +----------+-----------------------+
 //!
@@ -29,53 +29,54 @@
 //!               +----------+------------+------+
 //! ```
 //!
-//! - Heads are in the order of their keys, as far as they tell them apart. So a search reads slots, which stand together,
-//!   and only cells whose head is that of the key it looks for: the pages of a large tree are in no cache, and each cell
-//!   looked at is another wait for memory. ("Poor man's normalized keys": Graefe, *Modern B-Tree Techniques*, 2011, 3.6.)
-//! - `dead bytes` in the header counts bytes between `cells start` and the end that belong to no cell. They and the gap
-//!   keep whatever was written there before: clearing them would be bytes in the journal for nothing.
-//! - A value moves to an overflow run if its cell would be longer than a quarter of the body, unless the reference
-//!   would be no shorter than the value. So at least three cells fit into any page.
-//! - In a multi-value tree the payload is that of [`super::multi::payload`], and bit 15 is never set.
-//! - A tree knows its height, so the level at which a page is met says of which kind it must be.
-//! - Nothing in a page is trusted: every access checks what it uses, and damage is an error, not a panic.
+//! - Heads sort like their keys. A search scans the compact slot array and reads only the cells whose head matches,
+//!   because in a large tree each cell access is a cache miss. ("Poor man's normalized keys": Graefe, *Modern B-Tree
+//!   Techniques*, 2011, 3.6.)
+//! - `dead bytes` counts the unused bytes after `cells start`. Neither they nor the gap are cleared, because every
+//!   changed byte goes into the journal.
+//! - A value moves to an overflow run if its cell would exceed a quarter of the body and the reference is shorter than
+//!   the value. At least three cells therefore fit into any page.
+//! - In a multi-value tree the payload is a [`super::multi::payload`], and bit 15 is never set.
+//! - The height of the tree determines whether a page must be a leaf or a branch.
+//! - Page content is untrusted. Every access checks the bytes it uses, and damage is an error, not a panic.
 //!
-//! Changing a tree page, touching as few of its bytes as can be: what changes is journalled.
-//!
-//! A new cell goes into the gap, else into a hole that it fits, and only else is the page compacted; even then cells
-//! that already stand right stay where they are.
+//! A change touches as few bytes as possible. A new cell goes into the gap, or else into a hole between cells.
+//! Compaction is the last resort, and does not move cells that are already in position.
 
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 use calamus_disk::ids::{PageNumber, TxnId};
+use calamus_disk::le::{self, u32_at, u64_at};
 
 use super::MAX_KEY_BYTES;
 use super::multi::payload::Values;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
-/// What cells and slots of a page can use, in bytes.
+pub(crate) use {CellPayload as Payload, PageDefect as Damage};
+
+/// The level of a leaf.
+pub(super) const LEAF: u8 = 0;
+/// The lowest level of a branch. Branches have the same layout at every level.
+pub(super) const BRANCH: u8 = 1;
+
+/// The space for slots and cells in a page.
 pub(crate) const BODY_BYTES: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
-/// The size of a slot, in bytes.
 pub(crate) const SLOT_BYTES: usize = 2 + HEAD_BYTES;
-/// How much of a key stands in its slot, in bytes.
+/// The length of the key prefix in a slot.
 pub(super) const HEAD_BYTES: usize = 4;
-/// The size of a leaf cell without key and payload, in bytes.
 pub(crate) const LEAF_CELL_HEADER_BYTES: usize = 12;
-/// The size of a branch cell without its key, in bytes.
 pub(crate) const BRANCH_CELL_HEADER_BYTES: usize = 6;
 /// The size of a reference to an overflow run, in bytes.
 pub(crate) const REFERENCE_BYTES: usize = 8;
 /// A leaf cell longer than this, in bytes, has its value in an overflow run.
 pub(crate) const MAX_INLINE_CELL_BYTES: usize = BODY_BYTES / 4;
-/// A page that uses fewer bytes than this looks for siblings to be merged with.
+/// A page that uses fewer bytes is a candidate for merging.
 pub(crate) const SPARSE_BYTES: usize = BODY_BYTES / 16 * 11;
 /// A page that uses fewer bytes than this, and fits into no sibling, takes cells from one.
 pub(crate) const UNDERFULL_BYTES: usize = BODY_BYTES / 4;
 /// The size of a reference to a tree of values, in bytes: see [`super::multi::payload`].
 pub(crate) const SUB_TREE_BYTES: usize = 24;
-/// The longest cell there can be, in bytes.
 pub(crate) const MAX_CELL_BYTES: usize = LEAF_CELL_HEADER_BYTES + MAX_KEY_BYTES + SUB_TREE_BYTES;
-/// The most slots that a page has room for.
 pub(crate) const MAX_SLOTS: usize = BODY_BYTES / (SLOT_BYTES + BRANCH_CELL_HEADER_BYTES);
 
 pub(super) const SLOT_COUNT_OFFSET: usize = 10;
@@ -88,31 +89,32 @@ pub(super) const CHILD_OFFSET: usize = 2;
 const _: () = assert!(DEAD_BYTES_OFFSET + 2 == PAGE_HEADER_BYTES);
 const _: () = assert!(VERSION_OFFSET + 8 == LEAF_CELL_HEADER_BYTES && CHILD_OFFSET + 4 == BRANCH_CELL_HEADER_BYTES);
 const _: () = assert!(REFERENCE_BYTES <= SUB_TREE_BYTES && MAX_INLINE_CELL_BYTES <= MAX_CELL_BYTES);
-const _: () = assert!(3 * (MAX_CELL_BYTES + SLOT_BYTES) <= BODY_BYTES, "a split must always find a place");
+const _: () = assert!(3 * (MAX_CELL_BYTES + SLOT_BYTES) <= BODY_BYTES, "a split must always find a split point");
 const _: () = assert!(MAX_KEY_BYTES < OVERFLOW_BIT as usize && PAGE_BYTES <= u16::MAX as usize);
 
-/// What is wrong with a page. The caller knows which page, and makes a storage error of it.
+/// A defect in a page. The caller adds the page number and converts it to a storage error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Damage(pub(crate) &'static str);
+pub(crate) struct PageDefect(pub(crate) &'static str);
 
-pub(super) fn u16_at(bytes: &[u8; PAGE_BYTES], offset: usize) -> usize {
-    usize::from(u16::from_le_bytes([bytes[offset], bytes[offset + 1]]))
+#[inline]
+fn u16_at(bytes: &[u8; PAGE_BYTES], offset: usize) -> usize {
+    usize::from(le::u16_at(bytes, offset))
 }
 
-/// Whether a value of this length goes into an overflow run, under a key of that length (both in bytes).
+/// Whether a value goes into an overflow run.
 #[must_use]
 pub(crate) fn overflows(key_bytes: usize, value_bytes: usize) -> bool {
     LEAF_CELL_HEADER_BYTES + key_bytes + value_bytes > MAX_INLINE_CELL_BYTES && value_bytes > REFERENCE_BYTES
 }
 
-/// The shortest key that is above `left` and not above `right`, as a prefix of `right`; `left` is below `right`.
+/// The shortest prefix of `right` that is greater than `left`. Requires `left < right`.
 #[must_use]
 pub(crate) fn separator<'k>(left: &[u8], right: &'k [u8]) -> &'k [u8] {
     let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
     &right[..(common + 1).min(right.len())]
 }
 
-/// The head of a key. Keys are in the order of their heads, read as big-endian numbers, where these differ.
+/// The zero-padded prefix of a key. Distinct heads, read as big-endian numbers, sort like their keys.
 #[must_use]
 #[inline]
 pub(super) fn head_of(key: &[u8]) -> [u8; HEAD_BYTES] {
@@ -142,12 +144,11 @@ pub(crate) struct LeafCell<'p> {
     pub(crate) version: TxnId,
     /// Where the payload begins, in bytes from the start of the page.
     pub(crate) payload_offset: usize,
-    pub(crate) payload: Payload<'p>,
+    pub(crate) payload: CellPayload<'p>,
 }
 
-/// What a leaf cell carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Payload<'p> {
+pub(crate) enum CellPayload<'p> {
     /// The value itself.
     Inline(&'p [u8]),
     /// The first page of a run, and the value's length in bytes.
@@ -156,64 +157,61 @@ pub(crate) enum Payload<'p> {
 
 impl<'p> LeafCell<'p> {
     /// The values, in a multi-value tree.
-    pub(crate) fn multi_values(&self) -> Result<Values<'p>, Damage> {
+    pub(crate) fn multi_values(&self) -> Result<Values<'p>, PageDefect> {
         match self.payload {
-            Payload::Inline(bytes) => Values::parse(bytes),
-            Payload::Overflow(..) => Err(Damage("an overflow run in a multi-value tree")),
+            CellPayload::Inline(bytes) => Values::parse(bytes),
+            CellPayload::Overflow(..) => Err(PageDefect("an overflow run in a multi-value tree")),
         }
     }
 }
 
 impl<'p> Node<'p> {
-    /// A page at some level of its tree: 0 are the leaves.
+    /// Parses a page as a leaf at level 0, and as a branch at any other level.
     #[inline]
-    pub(crate) fn at_level(page: &'p Page, level: u8) -> Result<Self, Damage> {
+    pub(crate) fn at_level(page: &'p Page, level: u8) -> Result<Self, PageDefect> {
         if level == 0 { Self::leaf(page) } else { Self::branch(page) }
     }
 
-    /// A page that must be a leaf.
     #[inline]
-    pub(crate) fn leaf(page: &'p Page) -> Result<Self, Damage> {
+    pub(crate) fn leaf(page: &'p Page) -> Result<Self, PageDefect> {
         if page.bytes()[8] != PageKind::Leaf as u8 {
-            return Err(Damage("not a leaf where the tree has one"));
+            return Err(PageDefect("expected a leaf"));
         }
         Self::checked(page, LEAF_CELL_HEADER_BYTES)
     }
 
-    /// A page that must be a branch.
     #[inline]
-    pub(crate) fn branch(page: &'p Page) -> Result<Self, Damage> {
+    pub(crate) fn branch(page: &'p Page) -> Result<Self, PageDefect> {
         if page.bytes()[8] != PageKind::Branch as u8 {
-            return Err(Damage("not a branch where the tree has one"));
+            return Err(PageDefect("expected a branch"));
         }
         Self::checked(page, BRANCH_CELL_HEADER_BYTES)
     }
 
     #[inline]
-    fn checked(page: &'p Page, cell_header_bytes: usize) -> Result<Self, Damage> {
+    fn checked(page: &'p Page, cell_header_bytes: usize) -> Result<Self, PageDefect> {
         let bytes = page.bytes();
         let count = u16_at(bytes, SLOT_COUNT_OFFSET);
         let cells_start = u16_at(bytes, CELLS_START_OFFSET);
         let slots = PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + count * SLOT_BYTES;
         if slots.end > cells_start || cells_start > PAGE_BYTES {
-            return Err(Damage("slots and cells overlap"));
+            return Err(PageDefect("slots and cells overlap"));
         }
         let (slots, _) = bytes[slots].as_chunks();
         Ok(Self { bytes, slots, cells_start, cell_header_bytes })
     }
 
-    /// How many cells there are.
+    /// The number of cells.
     #[inline]
     pub(crate) fn count(&self) -> usize {
         self.slots.len()
     }
 
-    /// Whether this is a leaf.
     pub(crate) fn is_leaf(&self) -> bool {
         self.cell_header_bytes == LEAF_CELL_HEADER_BYTES
     }
 
-    /// Where the lowest cell may begin, in bytes from the start of the page.
+    /// The page offset where the cell area starts.
     pub(crate) fn cells_start(&self) -> usize {
         self.cells_start
     }
@@ -223,12 +221,12 @@ impl<'p> Node<'p> {
         self.cells_start - PAGE_HEADER_BYTES - self.count() * SLOT_BYTES
     }
 
-    /// Bytes among the cells that belong to none.
+    /// Unused bytes within the cell area.
     pub(crate) fn dead_bytes(&self) -> usize {
         u16_at(self.bytes, DEAD_BYTES_OFFSET)
     }
 
-    /// Bytes that can be had, if need be by compaction.
+    /// Bytes available after compaction.
     pub(crate) fn free_bytes(&self) -> usize {
         self.gap_bytes() + self.dead_bytes()
     }
@@ -238,45 +236,44 @@ impl<'p> Node<'p> {
         BODY_BYTES.saturating_sub(self.free_bytes())
     }
 
-    /// Where a cell begins, in bytes from the start of the page.
+    /// The page offset of a cell.
     #[inline]
-    pub(crate) fn offset(&self, slot: usize) -> Result<usize, Damage> {
+    pub(crate) fn offset(&self, slot: usize) -> Result<usize, PageDefect> {
         let Some([low, high, ..]) = self.slots.get(slot) else {
-            return Err(Damage("a slot that is not there"));
+            return Err(PageDefect("a slot number out of range"));
         };
         let offset = usize::from(u16::from_le_bytes([*low, *high]));
         if offset < self.cells_start || offset + self.cell_header_bytes > PAGE_BYTES {
-            return Err(Damage("a slot points outside the cells"));
+            return Err(PageDefect("a slot points outside the cells"));
         }
         Ok(offset)
     }
 
     /// The key of a cell; empty in slot 0 of a branch.
     #[inline]
-    pub(crate) fn key(&self, slot: usize) -> Result<&'p [u8], Damage> {
+    pub(crate) fn key(&self, slot: usize) -> Result<&'p [u8], PageDefect> {
         let offset = self.offset(slot)?;
         let length = u16_at(self.bytes, offset) & !usize::from(OVERFLOW_BIT);
         let start = offset + self.cell_header_bytes;
-        self.bytes.get(start..start + length).ok_or(Damage("a key reaches beyond the page"))
+        self.bytes.get(start..start + length).ok_or(PageDefect("a key reaches beyond the page"))
     }
 
     /// The size of a cell in bytes, without its slot.
-    pub(crate) fn cell_bytes(&self, slot: usize) -> Result<usize, Damage> {
+    pub(crate) fn cell_bytes(&self, slot: usize) -> Result<usize, PageDefect> {
         Ok(self.cell(slot)?.len())
     }
 
-    /// The bytes of a cell.
-    pub(crate) fn cell(&self, slot: usize) -> Result<&'p [u8], Damage> {
+    pub(crate) fn cell(&self, slot: usize) -> Result<&'p [u8], PageDefect> {
         let offset = self.offset(slot)?;
         let key_bytes = u16_at(self.bytes, offset) & !usize::from(OVERFLOW_BIT);
         let payload_bytes = if self.is_leaf() { u16_at(self.bytes, offset + 2) } else { 0 };
         let end = offset + self.cell_header_bytes + key_bytes + payload_bytes;
-        self.bytes.get(offset..end).ok_or(Damage("a cell reaches beyond the page"))
+        self.bytes.get(offset..end).ok_or(PageDefect("a cell reaches beyond the page"))
     }
 
     /// An entry. The node must be a leaf.
     #[inline]
-    pub(crate) fn leaf_cell(&self, slot: usize) -> Result<LeafCell<'p>, Damage> {
+    pub(crate) fn leaf_cell(&self, slot: usize) -> Result<LeafCell<'p>, PageDefect> {
         debug_assert!(self.is_leaf());
         let offset = self.offset(slot)?;
         let key_word = u16_at(self.bytes, offset);
@@ -285,39 +282,32 @@ impl<'p> Node<'p> {
         let key_start = offset + LEAF_CELL_HEADER_BYTES;
         let payload_offset = key_start + key_bytes;
         let Some(payload) = self.bytes.get(payload_offset..payload_offset + payload_bytes) else {
-            return Err(Damage("a cell reaches beyond the page"));
+            return Err(PageDefect("a cell reaches beyond the page"));
         };
-        let version = &self.bytes[offset + VERSION_OFFSET..offset + VERSION_OFFSET + 8];
         let payload = if key_word & usize::from(OVERFLOW_BIT) == 0 {
-            Payload::Inline(payload)
+            CellPayload::Inline(payload)
         } else {
-            let Ok(reference) = <[u8; REFERENCE_BYTES]>::try_from(payload) else {
-                return Err(Damage("an overflow reference of a wrong length"));
-            };
-            let first = u32::from_le_bytes(reference[..4].try_into().expect("4 bytes"));
-            let length = u32::from_le_bytes(reference[4..].try_into().expect("4 bytes"));
-            if length as usize > super::MAX_VALUE_BYTES || length as usize <= REFERENCE_BYTES {
-                return Err(Damage("an overflow reference with an impossible length"));
+            if payload.len() != REFERENCE_BYTES {
+                return Err(PageDefect("an overflow reference of a wrong length"));
             }
-            Payload::Overflow(PageNumber(first), length)
+            let (first, length) = (u32_at(payload, 0), u32_at(payload, 4));
+            if length as usize > super::MAX_VALUE_BYTES || length as usize <= REFERENCE_BYTES {
+                return Err(PageDefect("an overflow reference with an impossible length"));
+            }
+            CellPayload::Overflow(PageNumber(first), length)
         };
-        Ok(LeafCell {
-            key: &self.bytes[key_start..payload_offset],
-            version: TxnId(u64::from_le_bytes(version.try_into().expect("8 bytes"))),
-            payload_offset,
-            payload,
-        })
+        let version = TxnId(u64_at(self.bytes, offset + VERSION_OFFSET));
+        Ok(LeafCell { key: &self.bytes[key_start..payload_offset], version, payload_offset, payload })
     }
 
     /// The child in a slot. The node must be a branch.
     #[inline]
-    pub(crate) fn child(&self, slot: usize) -> Result<PageNumber, Damage> {
+    pub(crate) fn child(&self, slot: usize) -> Result<PageNumber, PageDefect> {
         debug_assert!(!self.is_leaf());
-        let start = self.offset(slot)? + CHILD_OFFSET;
-        Ok(PageNumber(u32::from_le_bytes(self.bytes[start..start + 4].try_into().expect("4 bytes"))))
+        Ok(PageNumber(u32_at(self.bytes, self.offset(slot)? + CHILD_OFFSET)))
     }
 
-    /// The head in a slot that is there.
+    /// The head in an existing slot.
     #[inline]
     pub(super) fn head(&self, slot: usize) -> [u8; HEAD_BYTES] {
         let [_, _, head @ ..] = self.slots[slot];
@@ -326,8 +316,8 @@ impl<'p> Node<'p> {
 
     /// The slot in a branch whose child may hold `key`.
     #[inline]
-    pub(crate) fn child_slot(&self, key: &[u8]) -> Result<usize, Damage> {
-        // The head in slot 0 is zero: it stands below or among those of the other children, wherever the search begins.
+    pub(crate) fn child_slot(&self, key: &[u8]) -> Result<usize, PageDefect> {
+        // Slot 0 has no key, so the search skips it.
         let (mut low, mut high) = self.same_head(key);
         low = low.max(1);
         while low < high {
@@ -341,9 +331,9 @@ impl<'p> Node<'p> {
         Ok(low - 1)
     }
 
-    /// The slot in a leaf that holds `key`, or the one it would go to.
+    /// Binary search in a leaf: the slot that holds `key`, or its insertion point.
     #[inline]
-    pub(crate) fn find(&self, key: &[u8]) -> Result<Result<usize, usize>, Damage> {
+    pub(crate) fn find(&self, key: &[u8]) -> Result<Result<usize, usize>, PageDefect> {
         let (mut low, mut high) = self.same_head(key);
         while low < high {
             let middle = low.midpoint(high);
@@ -356,8 +346,27 @@ impl<'p> Node<'p> {
         Ok(Err(low))
     }
 
-    /// The slots whose keys have the head of `key`: from the first to behind the last. Those before have keys below it,
-    /// those behind keys above it.
+    /// The slots that a key range covers: the entries of a leaf, or the children of a branch that may overlap it.
+    pub(super) fn slots_in(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Range<usize>, PageDefect> {
+        if !self.is_leaf() && self.count() == 0 {
+            return Err(PageDefect("a branch without children"));
+        }
+        let first = match start {
+            Bound::Unbounded => 0,
+            Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => self.child_slot(key)?,
+            Bound::Included(key) => self.find(key)?.unwrap_or_else(|slot| slot),
+            Bound::Excluded(key) => self.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
+        };
+        let end = match end {
+            Bound::Unbounded => self.count(),
+            Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => self.child_slot(key)? + 1,
+            Bound::Included(key) => self.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
+            Bound::Excluded(key) => self.find(key)?.unwrap_or_else(|slot| slot),
+        };
+        Ok(first..end.max(first))
+    }
+
+    /// The half-open range of slots whose head equals the head of `key`.
     #[inline]
     fn same_head(&self, key: &[u8]) -> (usize, usize) {
         let head = u32::from_be_bytes(head_of(key));
@@ -366,8 +375,8 @@ impl<'p> Node<'p> {
     }
 }
 
-/// How many slots there are before the first whose head is not as `is_before` says. No branch depends on what is read,
-/// so that reads of one search need not wait for each other.
+/// The number of leading slots whose head satisfies `is_before`. The search is branchless, so that its loads can
+/// overlap.
 #[inline]
 fn partition(slots: &[[u8; SLOT_BYTES]], is_before: impl Fn(u32) -> bool) -> usize {
     let (mut first, mut size) = (0, slots.len());
@@ -381,7 +390,7 @@ fn partition(slots: &[[u8; SLOT_BYTES]], is_before: impl Fn(u32) -> bool) -> usi
     first
 }
 
-/// A cell to be written: its parts, not yet joined.
+/// The parts of a cell that is about to be written.
 #[derive(Clone, Copy)]
 pub(crate) struct Cell<'c> {
     head: [u8; LEAF_CELL_HEADER_BYTES],
@@ -398,10 +407,10 @@ enum Tail<'c> {
 
 impl<'c> Cell<'c> {
     /// An entry of a leaf.
-    pub(crate) fn leaf(key: &'c [u8], version: TxnId, payload: Payload<'c>) -> Self {
+    pub(crate) fn leaf(key: &'c [u8], version: TxnId, payload: CellPayload<'c>) -> Self {
         let (tail, bit) = match payload {
-            Payload::Inline(value) => (Tail::Bytes(value), 0),
-            Payload::Overflow(first, length) => {
+            CellPayload::Inline(value) => (Tail::Bytes(value), 0),
+            CellPayload::Overflow(first, length) => {
                 let mut reference = [0; REFERENCE_BYTES];
                 reference[..4].copy_from_slice(&first.0.to_le_bytes());
                 reference[4..].copy_from_slice(&length.to_le_bytes());
@@ -424,7 +433,7 @@ impl<'c> Cell<'c> {
         Self { head, head_bytes: BRANCH_CELL_HEADER_BYTES, key, tail: Tail::Bytes(&[]) }
     }
 
-    /// A cell as it stands in another page.
+    /// An encoded cell from another page.
     pub(crate) fn copied(bytes: &'c [u8]) -> Self {
         Self { head: [0; LEAF_CELL_HEADER_BYTES], head_bytes: 0, key: bytes, tail: Tail::Bytes(&[]) }
     }
@@ -443,14 +452,14 @@ impl<'c> Cell<'c> {
 
     /// The key of a cell that was not copied.
     pub(crate) fn key(&self) -> &'c [u8] {
-        assert!(self.head_bytes > 0, "a copied cell is not taken apart");
+        assert!(self.head_bytes > 0, "a copied cell is opaque");
         self.key
     }
 
     /// The child of a branch's cell that was not copied.
     pub(crate) fn child(&self) -> PageNumber {
         assert!(self.head_bytes == BRANCH_CELL_HEADER_BYTES, "only a branch's cell has a child");
-        PageNumber(u32::from_le_bytes(self.head[2..6].try_into().expect("4 bytes")))
+        PageNumber(u32_at(&self.head, CHILD_OFFSET))
     }
 
     fn write(&self, to: &mut [u8]) {
@@ -470,7 +479,7 @@ fn set_u16(page: &mut Page, offset: usize, value: usize) {
     page.bytes_mut()[offset..offset + 2].copy_from_slice(&short(value).to_le_bytes());
 }
 
-fn node(page: &Page) -> Result<Node<'_>, Damage> {
+fn node(page: &Page) -> Result<Node<'_>, PageDefect> {
     Node::at_level(page, u8::from(page.kind() == Some(PageKind::Branch)))
 }
 
@@ -478,27 +487,27 @@ fn slot_start(slot: usize) -> usize {
     PAGE_HEADER_BYTES + slot * SLOT_BYTES
 }
 
-/// Lets the head in a slot be that of its cell's key.
-fn set_head(page: &mut Page, slot: usize) -> Result<(), Damage> {
+/// Sets the head in a slot from the key of its cell.
+fn set_head(page: &mut Page, slot: usize) -> Result<(), PageDefect> {
     let head = head_of(node(page)?.key(slot)?);
     page.bytes_mut()[slot_start(slot) + 2..slot_start(slot + 1)].copy_from_slice(&head);
     Ok(())
 }
 
-/// Makes an empty node of a page of zeros.
+/// Formats a zeroed page as an empty node.
 pub(crate) fn format(page: &mut Page, level: u8) {
     page.set_kind(if level == 0 { PageKind::Leaf } else { PageKind::Branch });
     set_u16(page, CELLS_START_OFFSET, PAGE_BYTES);
 }
 
-/// The cells of a page as (offset, size, slot), the highest first. They lie apart from each other.
+/// The cells of a page as (offset, size, slot), by descending offset. They do not overlap.
 struct Layout([(u16, u16, u16); MAX_SLOTS], usize);
 
 impl Layout {
-    fn of(page: &Page) -> Result<Self, Damage> {
+    fn of(page: &Page) -> Result<Self, PageDefect> {
         let view = node(page)?;
         let mut layout = Self([(0, 0, 0); MAX_SLOTS], view.count());
-        let Some(cells) = layout.0.get_mut(..view.count()) else { return Err(Damage("more slots than fit")) };
+        let Some(cells) = layout.0.get_mut(..view.count()) else { return Err(PageDefect("more slots than fit")) };
         for (slot, entry) in cells.iter_mut().enumerate() {
             *entry = (short(view.offset(slot)?), short(view.cell_bytes(slot)?), short(slot));
         }
@@ -506,7 +515,7 @@ impl Layout {
         let mut end = PAGE_BYTES;
         for (offset, size, _) in layout.cells() {
             if offset + size > end {
-                return Err(Damage("cells overlap"));
+                return Err(PageDefect("cells overlap"));
             }
             end = offset;
         }
@@ -519,7 +528,7 @@ impl Layout {
             .map(|(offset, size, slot)| (usize::from(*offset), usize::from(*size), usize::from(*slot)))
     }
 
-    /// The start of the smallest hole between cells that takes so many bytes.
+    /// The offset of the smallest hole of at least `bytes`.
     fn hole(&self, cells_start: usize, bytes: usize) -> Option<usize> {
         let mut end = PAGE_BYTES;
         let mut best: Option<(usize, usize)> = None;
@@ -548,9 +557,8 @@ fn compact(page: &mut Page, layout: &Layout) {
     set_u16(page, DEAD_BYTES_OFFSET, 0);
 }
 
-/// Finds a place for a cell of so many bytes, with `slot_bytes` left in the gap: in the gap, else in a hole, else by
-/// compaction. The free bytes have been looked at. The place counts as used afterwards.
-fn take_room(page: &mut Page, bytes: usize, slot_bytes: usize) -> Result<usize, Damage> {
+/// Allocates `bytes` for a cell, and leaves `slot_bytes` in the gap. The caller has checked the free space.
+fn allocate_cell(page: &mut Page, bytes: usize, slot_bytes: usize) -> Result<usize, PageDefect> {
     let view = node(page)?;
     if view.gap_bytes() < bytes + slot_bytes {
         let layout = Layout::of(page)?;
@@ -566,15 +574,14 @@ fn take_room(page: &mut Page, bytes: usize, slot_bytes: usize) -> Result<usize, 
     }
     let view = node(page)?;
     if view.gap_bytes() < bytes + slot_bytes {
-        return Err(Damage("fewer free bytes than the header says"));
+        return Err(PageDefect("fewer free bytes than the header says"));
     }
     let offset = view.cells_start() - bytes;
     set_u16(page, CELLS_START_OFFSET, offset);
     Ok(offset)
 }
 
-/// Forgets the bytes of a cell.
-fn bury(page: &mut Page, offset: usize, size: usize) -> Result<(), Damage> {
+fn free_cell(page: &mut Page, offset: usize, size: usize) -> Result<(), PageDefect> {
     let view = node(page)?;
     if offset == view.cells_start() {
         set_u16(page, CELLS_START_OFFSET, offset + size);
@@ -583,24 +590,24 @@ fn bury(page: &mut Page, offset: usize, size: usize) -> Result<(), Damage> {
     add_dead(page, size)
 }
 
-fn add_dead(page: &mut Page, bytes: usize) -> Result<(), Damage> {
+fn add_dead(page: &mut Page, bytes: usize) -> Result<(), PageDefect> {
     let dead = node(page)?.dead_bytes() + bytes;
     if dead > BODY_BYTES {
-        return Err(Damage("more dead bytes than a page has"));
+        return Err(PageDefect("more dead bytes than a page has"));
     }
     set_u16(page, DEAD_BYTES_OFFSET, dead);
     Ok(())
 }
 
-/// Puts a cell into a new slot before what stands there. `false`, and nothing changed, if there is no room.
-pub(crate) fn insert(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, Damage> {
+/// Inserts a cell at `slot`. Returns `false` and changes nothing if it does not fit.
+pub(crate) fn insert(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, PageDefect> {
     let view = node(page)?;
     let (count, needed) = (view.count(), cell.len() + SLOT_BYTES);
     assert!(slot <= count, "slot {slot} of {count}");
     if needed > view.free_bytes() {
         return Ok(false);
     }
-    let offset = take_room(page, cell.len(), SLOT_BYTES)?;
+    let offset = allocate_cell(page, cell.len(), SLOT_BYTES)?;
     cell.write(&mut page.bytes_mut()[offset..offset + cell.len()]);
     page.bytes_mut().copy_within(slot_start(slot)..slot_start(count), slot_start(slot + 1));
     set_u16(page, slot_start(slot), offset);
@@ -609,23 +616,23 @@ pub(crate) fn insert(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bo
     Ok(true)
 }
 
-/// Puts a cell into a new slot. That there is room was worked out before, so the lack of it is damage.
-pub(crate) fn insert_fitting(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<(), Damage> {
-    if insert(page, slot, cell)? { Ok(()) } else { Err(Damage("cells larger than they were counted")) }
+/// Inserts a cell that is known to fit. A lack of space therefore means damage.
+pub(crate) fn insert_fitting(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<(), PageDefect> {
+    if insert(page, slot, cell)? { Ok(()) } else { Err(PageDefect("cells larger than the header says")) }
 }
 
-/// Puts a cell behind all others in key order.
-pub(crate) fn append(page: &mut Page, cell: &Cell<'_>) -> Result<(), Damage> {
+/// Inserts a cell after the last slot.
+pub(crate) fn append(page: &mut Page, cell: &Cell<'_>) -> Result<(), PageDefect> {
     let count = node(page)?.count();
     insert_fitting(page, count, cell)
 }
 
-/// Takes cells out. What a leaf's cells refer to is the caller's business.
-pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), Damage> {
+/// Removes cells. The caller frees the pages that they refer to.
+pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), PageDefect> {
     let count = node(page)?.count();
     assert!(slots.end <= count && slots.start <= slots.end, "slots {slots:?} of {count}");
     if slots.len() == count {
-        // Nothing is left, and no byte of it needs to be touched for that.
+        // The page becomes empty, so resetting the header is enough.
         set_u16(page, SLOT_COUNT_OFFSET, 0);
         set_u16(page, CELLS_START_OFFSET, PAGE_BYTES);
         set_u16(page, DEAD_BYTES_OFFSET, 0);
@@ -634,16 +641,16 @@ pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), Damage>
     for slot in slots.clone() {
         let view = node(page)?;
         let (offset, size) = (view.offset(slot)?, view.cell_bytes(slot)?);
-        bury(page, offset, size)?;
+        free_cell(page, offset, size)?;
     }
     page.bytes_mut().copy_within(slot_start(slots.end)..slot_start(count), slot_start(slots.start));
     set_u16(page, SLOT_COUNT_OFFSET, count - slots.len());
     Ok(())
 }
 
-/// Puts a cell in place of the one in `slot`: over it, if it is not longer. `false`, and nothing changed, if there is no
-/// room.
-pub(crate) fn replace(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, Damage> {
+/// Replaces the cell in `slot`, in place if the new cell is no longer. Returns `false` and changes nothing if it does
+/// not fit.
+pub(crate) fn replace(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, PageDefect> {
     let view = node(page)?;
     let (offset, size) = (view.offset(slot)?, view.cell_bytes(slot)?);
     if cell.len() <= size {
@@ -657,22 +664,21 @@ pub(crate) fn replace(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<b
     if view.free_bytes() + size < cell.len() {
         return Ok(false);
     }
-    // The slots behind this one move up and back again: in the end only this one differs.
+    // The following slots shift and shift back, so only this slot differs in the end.
     remove(page, slot..slot + 1)?;
     insert_fitting(page, slot, cell)?;
     Ok(true)
 }
 
-/// Lets a slot of a branch point to another child.
-pub(crate) fn set_child(page: &mut Page, slot: usize, child: PageNumber) -> Result<(), Damage> {
+/// Points a slot of a branch to another child.
+pub(crate) fn set_child(page: &mut Page, slot: usize, child: PageNumber) -> Result<(), PageDefect> {
     let start = node(page)?.offset(slot)? + CHILD_OFFSET;
     page.bytes_mut()[start..start + 4].copy_from_slice(&child.0.to_le_bytes());
     Ok(())
 }
 
-/// Takes children out of a branch. The child that is first afterwards takes everything below its right neighbour, so
-/// its key goes.
-pub(crate) fn remove_children(page: &mut Page, slots: Range<usize>) -> Result<(), Damage> {
+/// Removes children from a branch. The new first child loses its key, because slot 0 has no lower bound.
+pub(crate) fn remove_children(page: &mut Page, slots: Range<usize>) -> Result<(), PageDefect> {
     remove(page, slots)?;
     let view = node(page)?;
     if view.count() == 0 || view.key(0)?.is_empty() {

@@ -3,7 +3,7 @@
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{self, Cell};
-use super::node::{Node, Payload, separator};
+use super::node::{CellPayload, Node, separator};
 use super::test_store::TestStore;
 use super::{PageSource, TreeState, insert, remove};
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -46,7 +46,7 @@ fn golden_branch() {
 }
 
 #[test]
-fn a_cell_that_goes_leaves_its_bytes() {
+fn a_removed_cell_leaves_its_bytes() {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     for key in [b"a", b"b", b"c"] {
         insert(&mut store, &mut tree, key, b"0123456789", TxnId(1)).unwrap();
@@ -65,7 +65,7 @@ fn filled() -> Box<Page> {
     let mut page = Page::zeroed();
     node::format(&mut page, 0);
     for key in [b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"h"] {
-        node::append(&mut page, &Cell::leaf(key, TxnId(1), Payload::Inline(&[b'x'; 1000]))).unwrap();
+        node::append(&mut page, &Cell::leaf(key, TxnId(1), CellPayload::Inline(&[b'x'; 1000]))).unwrap();
     }
     page
 }
@@ -76,16 +76,16 @@ fn keys(page: &Page) -> Vec<u8> {
 }
 
 #[test]
-fn compaction_keeps_what_stands_right() {
+fn compaction_moves_only_displaced_cells() {
     let mut page = filled();
-    let cell = Cell::leaf(b"i", TxnId(1), Payload::Inline(&[b'x'; 1024]));
-    assert!(!node::insert(&mut page, 8, &cell).unwrap(), "no room");
+    let cell = Cell::leaf(b"i", TxnId(1), CellPayload::Inline(&[b'x'; 1024]));
+    assert!(!node::insert(&mut page, 8, &cell).unwrap(), "the page is full");
     node::remove(&mut page, 4..5).unwrap();
     let before = page.clone();
     assert!(node::insert(&mut page, 7, &cell).unwrap());
     assert_eq!(keys(&page), b"abcdfghi");
     assert_eq!(Node::leaf(&page).unwrap().dead_bytes(), 0);
-    // The first four stood right.
+    // The first four cells were already in position.
     assert_eq!(page.bytes()[PAGE_BYTES - 4 * 1013..], before.bytes()[PAGE_BYTES - 4 * 1013..]);
 }
 
@@ -95,16 +95,16 @@ fn a_hole_is_filled_before_anything_moves() {
     node::remove(&mut page, 4..5).unwrap();
     node::remove(&mut page, 2..3).unwrap();
     let before = page.clone();
-    assert!(node::insert(&mut page, 0, &Cell::leaf(b"A", TxnId(1), Payload::Inline(&[b'y'; 990]))).unwrap());
+    assert!(node::insert(&mut page, 0, &Cell::leaf(b"A", TxnId(1), CellPayload::Inline(&[b'y'; 990]))).unwrap());
     assert_eq!(keys(&page), b"Aabdfgh");
     assert_eq!(Node::leaf(&page).unwrap().dead_bytes(), 1013 + 10);
     let changed = (58..PAGE_BYTES).filter(|at| page.bytes()[*at] != before.bytes()[*at]).count();
     assert!(changed <= 1003, "{changed} bytes of cells changed");
 }
 
-/// Keys that only their cells tell apart, those that end where others have zeros, and those shorter than a head.
+/// Keys with equal heads, keys that differ only in trailing zeros, and keys shorter than a head.
 #[test]
-fn heads_never_decide_more_than_they_know() {
+fn equal_heads_fall_back_to_full_keys() {
     let sorted: [&[u8]; 12] = [
         b"\0",
         b"\0\0",
@@ -124,7 +124,7 @@ fn heads_never_decide_more_than_they_know() {
     node::format(&mut branch, 1);
     node::append(&mut branch, &Cell::branch(&[], PageNumber(100))).unwrap();
     for (child, key) in (0..).zip(sorted).step_by(2) {
-        node::append(&mut leaf, &Cell::leaf(key, TxnId(1), Payload::Inline(b"v"))).unwrap();
+        node::append(&mut leaf, &Cell::leaf(key, TxnId(1), CellPayload::Inline(b"v"))).unwrap();
         node::append(&mut branch, &Cell::branch(key, PageNumber(child))).unwrap();
     }
     let (leaf, branch) = (Node::leaf(&leaf).unwrap(), Node::branch(&branch).unwrap());
@@ -137,7 +137,7 @@ fn heads_never_decide_more_than_they_know() {
 }
 
 #[test]
-fn a_key_that_changes_in_its_place_changes_its_head() {
+fn replacing_a_key_updates_its_head() {
     let mut page = Page::zeroed();
     node::format(&mut page, 1);
     for (child, key) in (1..).zip([b"" as &[u8], b"ccc", b"eee", b"ggg"]) {

@@ -1,4 +1,6 @@
-//! Overflow runs: values too long for a leaf, in pages that follow each other.
+//! The pages that an entry owns besides its cell: an overflow run, or a tree of values.
+//!
+//! An overflow run stores a value that is too long for a leaf in consecutive pages:
 //!
 //! ```text
 //!  0        8     9         16                                8192
@@ -7,54 +9,42 @@
 //!  +--------+-----+---------+----------------------------------+
 //! ```
 //!
-//! Only the leaf knows the length. What stands behind the value's end in the last page means nothing.
-//!
-//! What an entry owns besides its cell.
-//!
-//! An overflow run, or a tree of values: who takes an entry out, or puts another in its place, gives those pages back;
-//! who moves pages or checks them must know of them. Which it is, the tree's kind says.
+//! Only the leaf stores the length. The bytes after the value in the last page are undefined.
 
 use calamus_disk::ids::PageNumber;
 
 use super::multi::payload::Values;
-use super::node::{BODY_BYTES, Damage, LeafCell, Payload};
-use super::remove::{free_tree, take_off};
+use super::node::{BODY_BYTES, CellPayload, LeafCell, PageDefect};
+use super::remove::{free_tree, subtract};
 use super::{PageRef, PageSource, PageStore, ReadError, TreeKind, TreeState, damaged};
 use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
 
-/// What one page of a run holds, in bytes.
+/// The value bytes that one page of a run holds.
 pub(crate) const OVERFLOW_CAPACITY_BYTES: usize = BODY_BYTES;
 
-/// How many pages a value of this length in bytes takes.
+/// The number of pages that a value needs.
 #[must_use]
 pub(crate) fn run_pages(length_bytes: usize) -> u32 {
     u32::try_from(length_bytes.div_ceil(OVERFLOW_CAPACITY_BYTES)).expect("a value is at most 8 MiB")
 }
 
-/// A page of a run, by its place in the run.
+/// Reads the page at `index` of a run.
 pub(crate) fn run_page<S: PageSource + ?Sized>(
     source: &S,
     first: PageNumber,
     index: u32,
 ) -> Result<PageRef<'_>, ReadError> {
     let Some(number) = first.0.checked_add(index).map(PageNumber) else {
-        return Err(damaged(source, first, Damage("an overflow run beyond the last page number")));
+        return Err(damaged(source, first, PageDefect("an overflow run beyond the last page number")));
     };
     let page = source.page(number)?;
     if page.kind() != Some(PageKind::Overflow) {
-        return Err(damaged(source, number, Damage("not an overflow page where a value has one")));
+        return Err(damaged(source, number, PageDefect("expected an overflow page")));
     }
     Ok(page)
 }
 
-/// Writes a value into a new run.
-pub(crate) fn write_run<S: PageStore + ?Sized>(store: &mut S, value: &[u8]) -> Result<PageNumber, ReadError> {
-    let first = reserve_run(store, value.len())?;
-    fill_run(store, first, value)?;
-    Ok(first)
-}
-
-/// Takes a new run for a value of this length, whose bytes are zero.
+/// Allocates a zeroed run for a value.
 pub(crate) fn reserve_run<S: PageStore + ?Sized>(store: &mut S, length_bytes: usize) -> Result<PageNumber, ReadError> {
     let pages = run_pages(length_bytes);
     let first = store.allocate(pages)?;
@@ -64,9 +54,8 @@ pub(crate) fn reserve_run<S: PageStore + ?Sized>(store: &mut S, length_bytes: us
     Ok(first)
 }
 
-/// Makes a run of `pages` pages one for a value of this length, which takes no more, and whose bytes are zero. What was
-/// in the pages is not copied, and pages that are not needed any more are freed. All of the others are touched: the record
-/// of a batch holds every value that it wrote whole.
+/// Reuses a run of `pages` pages for a value that needs no more. Zeroes the needed pages without copying them, and
+/// frees the rest. Every needed page becomes dirty, because a record contains each written value in full.
 pub(crate) fn reuse_run<S: PageStore + ?Sized>(
     store: &mut S,
     first: PageNumber,
@@ -76,7 +65,7 @@ pub(crate) fn reuse_run<S: PageStore + ?Sized>(
     let needed = run_pages(length_bytes);
     assert!(needed <= pages, "{needed} pages into a run of {pages}");
     for index in 0..needed {
-        // A page that is not of a run is damage, and not to be written over.
+        // A page of another kind means damage, and must not be overwritten.
         run_page(store, first, index)?;
         store.overwrite(PageNumber(first.0 + index))?.set_kind(PageKind::Overflow);
     }
@@ -86,7 +75,7 @@ pub(crate) fn reuse_run<S: PageStore + ?Sized>(
     Ok(())
 }
 
-/// Puts a value into a run of its length.
+/// Writes a value into a run of the right length.
 pub(crate) fn fill_run<S: PageStore + ?Sized>(store: &mut S, first: PageNumber, value: &[u8]) -> Result<(), ReadError> {
     for (index, chunk) in (0..).zip(value.chunks(OVERFLOW_CAPACITY_BYTES)) {
         let page = store.page_mut(PageNumber(first.0 + index))?;
@@ -98,7 +87,7 @@ pub(crate) fn fill_run<S: PageStore + ?Sized>(store: &mut S, first: PageNumber, 
 /// Pages that only an entry refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Owned {
-    /// All that there is stands in the cell.
+    /// The cell holds everything.
     Nothing,
     /// An overflow run: its first page, and the value's length in bytes.
     Run(PageNumber, u32),
@@ -106,54 +95,50 @@ pub(super) enum Owned {
     Values(TreeState),
 }
 
-/// What an entry counts for in its tree's state.
+impl Owned {
+    pub(super) fn pages(&self) -> u64 {
+        match self {
+            Self::Nothing => 0,
+            Self::Run(_, length) => u64::from(run_pages(*length as usize)),
+            Self::Values(tree) => tree.pages,
+        }
+    }
+}
+
+/// The contribution of an entry to the counts of its tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Holding {
     pub(super) owned: Owned,
-    /// How many values of a multi-value tree it holds.
+    /// The number of values in a multi-value tree; 0 in a plain tree.
     pub(super) values: u64,
 }
 
 impl Holding {
-    /// What an entry of a tree of this kind holds.
-    pub(super) fn of(kind: TreeKind, cell: &LeafCell<'_>) -> Result<Self, Damage> {
-        match (kind, cell.payload) {
-            (TreeKind::Plain, Payload::Inline(_)) => Ok(Self { owned: Owned::Nothing, values: 0 }),
-            (TreeKind::Plain, Payload::Overflow(first, length)) => {
-                Ok(Self { owned: Owned::Run(first, length), values: 0 })
-            }
-            (TreeKind::Multi, _) => {
-                let values = cell.multi_values()?;
-                let owned = match values {
-                    Values::List(_) => Owned::Nothing,
-                    Values::Tree(tree) => Owned::Values(tree),
-                };
-                Ok(Self { owned, values: values.count() })
-            }
-        }
+    pub(super) fn of(kind: TreeKind, cell: &LeafCell<'_>) -> Result<Self, PageDefect> {
+        let (owned, values) = match (kind, cell.payload) {
+            (TreeKind::Plain, CellPayload::Inline(_)) => (Owned::Nothing, 0),
+            (TreeKind::Plain, CellPayload::Overflow(first, length)) => (Owned::Run(first, length), 0),
+            (TreeKind::Multi, _) => match cell.multi_values()? {
+                Values::List(list) => (Owned::Nothing, list.count() as u64),
+                Values::Tree(tree) => (Owned::Values(tree), tree.entries),
+            },
+        };
+        Ok(Self { owned, values })
     }
 
-    /// Gives back the pages of an entry of the leaf `number`, whose values count as gone then.
+    /// Frees the pages of an entry in leaf `number`, and subtracts its pages and values from the tree's counts.
     pub(super) fn release<S: PageStore + ?Sized>(
         self,
         store: &mut S,
         tree: &mut TreeState,
         number: PageNumber,
     ) -> Result<(), ReadError> {
-        let pages = match self.owned {
-            Owned::Nothing => 0,
-            Owned::Run(first, length) => {
-                let pages = run_pages(length as usize);
-                store.free(first, pages)?;
-                u64::from(pages)
-            }
-            Owned::Values(mut values) => {
-                let pages = values.pages;
-                free_tree(store, &mut values)?;
-                pages
-            }
-        };
-        take_off(store, number, &mut tree.pages, pages)?;
-        take_off(store, number, &mut tree.values, self.values)
+        match self.owned {
+            Owned::Nothing => {}
+            Owned::Run(first, length) => store.free(first, run_pages(length as usize))?,
+            Owned::Values(mut values) => free_tree(store, &mut values)?,
+        }
+        subtract(store, number, &mut tree.pages, self.owned.pages())?;
+        subtract(store, number, &mut tree.values, self.values)
     }
 }

@@ -1,39 +1,26 @@
-//! A part of a tree, walked in both directions.
-//!
-//! Counting the entries of a range without looking at them.
-//!
-//! Only the leaves at the two ends are searched. A leaf that lies wholly inside is asked how many slots it has, and a
-//! branch above such leaves for its children; no cell of a leaf is read. Of a whole tree the
-//! state says how many entries there are.
-//!
-//! How far the first part of a range goes, where the range is to be taken out in parts.
-//!
-//! A part is bounded by its keys and by the pages that it frees: one key may own a thousand pages. Leaves are read up to the
-//! end of the part and no further, so finding the end costs what taking out the part costs, however long the range is.
+//! Reading a key range: traversing it, counting its entries, and dividing it into parts.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::cursor::Standing;
-use super::node::{Damage, Node};
+use super::cursor::{CursorState, KeyValue};
+use super::node::{LEAF, Node, PageDefect};
 use super::overflow::{Holding, Owned, run_pages};
 use super::search::checked_height;
-use super::{Cursor, PageSource, ReadError, TreeKind, TreeState, Value, damaged};
+use super::{Cursor, PageSource, ReadError, TreeKind, TreeState, Value, damaged, is_empty_range};
 
-/// The entries between two bounds. As a cursor it is no iterator, since what it shows is borrowed from it:
-/// `while range.next()? { range.key(); range.value(); }`.
+/// A cursor that stays between two bounds: `while range.next()? { range.key(); range.value(); }`.
 ///
-/// It stands nowhere at first: `next` goes to the first entry of the range then, and `previous` to the last. Where it ran
-/// off an end, the way back begins at the entry there.
+/// It moves like a [`Cursor`]. For an iterator, see [`Entries`].
 pub struct Range<'a, S: PageSource + ?Sized> {
     cursor: Cursor<'a, S>,
     start: Bound<Vec<u8>>,
     end: Bound<Vec<u8>>,
-    standing: Standing,
+    state: CursorState,
 }
 
-/// Where the keys that begin with `prefix` end; they begin at the prefix itself.
+/// The upper bound of the keys that start with `prefix`. The lower bound is the prefix itself.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Bound<Vec<u8>> {
     let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bound::Unbounded };
@@ -43,12 +30,12 @@ pub fn prefix_end(prefix: &[u8]) -> Bound<Vec<u8>> {
 }
 
 impl<'a, S: PageSource + ?Sized> Range<'a, S> {
-    /// The entries of a tree between two bounds; none if they are the wrong way round.
+    /// The entries between two bounds. The range is empty if the bounds are reversed.
     #[doc(hidden)]
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Self {
         let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
-        Self { cursor: Cursor::new(source, tree), start, end, standing: Standing::Nowhere }
+        Self { cursor: Cursor::new(source, tree), start, end, state: CursorState::Unpositioned }
     }
 
     /// The entries of a tree whose keys begin with `prefix`.
@@ -56,62 +43,62 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     #[must_use]
     pub fn with_prefix(source: &'a S, tree: TreeState, prefix: &[u8]) -> Self {
         let (start, end) = (Bound::Included(prefix.to_vec()), prefix_end(prefix));
-        Self { cursor: Cursor::new(source, tree), start, end, standing: Standing::Nowhere }
+        Self { cursor: Cursor::new(source, tree), start, end, state: CursorState::Unpositioned }
     }
 
-    /// Goes to the first entry of the range. `false` if there is none.
+    /// Moves to the first entry of the range, and returns whether it exists.
     pub fn first(&mut self) -> Result<bool, ReadError> {
-        self.standing = Standing::Nowhere;
-        let there = match &self.start {
+        self.state = CursorState::Unpositioned;
+        let found = match &self.start {
             Bound::Unbounded => self.cursor.first()?,
             Bound::Included(key) => self.cursor.seek(key)?,
             Bound::Excluded(key) => self.cursor.seek(key)? && (self.cursor.key() != key || self.cursor.next()?),
         };
-        Ok(self.stand(there && self.is_before_end(), Standing::BehindLast))
+        Ok(self.set_state(found && self.is_before_end(), CursorState::AfterLast))
     }
 
-    /// Goes to the last entry of the range. `false` if there is none.
+    /// Moves to the last entry of the range, and returns whether it exists.
     pub fn last(&mut self) -> Result<bool, ReadError> {
-        self.standing = Standing::Nowhere;
-        let there = match &self.end {
+        self.state = CursorState::Unpositioned;
+        let found = match &self.end {
             Bound::Unbounded => self.cursor.last()?,
             Bound::Included(key) => self.cursor.seek_back(key)?,
             Bound::Excluded(key) => {
                 self.cursor.seek_back(key)? && (self.cursor.key() != key || self.cursor.previous()?)
             }
         };
-        Ok(self.stand(there && self.is_behind_start(), Standing::BeforeFirst))
+        Ok(self.set_state(found && self.is_after_start(), CursorState::BeforeFirst))
     }
 
-    /// Goes to the next entry. `false` if there is none.
-    #[expect(clippy::should_implement_trait, reason = "a range is no iterator: what it shows is borrowed from it")]
+    /// Moves to the next entry, and returns whether it exists.
+    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
     pub fn next(&mut self) -> Result<bool, ReadError> {
-        match self.standing {
-            Standing::Nowhere | Standing::BeforeFirst => self.first(),
-            Standing::BehindLast => Ok(false),
-            Standing::AtEntry => {
-                self.standing = Standing::Nowhere;
-                let there = self.cursor.next()?;
-                Ok(self.stand(there && self.is_before_end(), Standing::BehindLast))
+        match self.state {
+            CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
+            CursorState::AfterLast => Ok(false),
+            CursorState::AtEntry => {
+                self.state = CursorState::Unpositioned;
+                let found = self.cursor.next()?;
+                Ok(self.set_state(found && self.is_before_end(), CursorState::AfterLast))
             }
         }
     }
 
-    /// Goes to the entry before. `false` if there is none.
+    /// Moves to the previous entry, and returns whether it exists.
     pub fn previous(&mut self) -> Result<bool, ReadError> {
-        match self.standing {
-            Standing::Nowhere | Standing::BehindLast => self.last(),
-            Standing::BeforeFirst => Ok(false),
-            Standing::AtEntry => {
-                self.standing = Standing::Nowhere;
-                let there = self.cursor.previous()?;
-                Ok(self.stand(there && self.is_behind_start(), Standing::BeforeFirst))
+        match self.state {
+            CursorState::Unpositioned | CursorState::AfterLast => self.last(),
+            CursorState::BeforeFirst => Ok(false),
+            CursorState::AtEntry => {
+                self.state = CursorState::Unpositioned;
+                let found = self.cursor.previous()?;
+                Ok(self.set_state(found && self.is_after_start(), CursorState::BeforeFirst))
             }
         }
     }
 
-    fn stand(&mut self, inside: bool, otherwise: Standing) -> bool {
-        self.standing = if inside { Standing::AtEntry } else { otherwise };
+    fn set_state(&mut self, inside: bool, otherwise: CursorState) -> bool {
+        self.state = if inside { CursorState::AtEntry } else { otherwise };
         inside
     }
 
@@ -123,7 +110,7 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
         }
     }
 
-    fn is_behind_start(&self) -> bool {
+    fn is_after_start(&self) -> bool {
         match &self.start {
             Bound::Unbounded => true,
             Bound::Included(key) => self.cursor.key() >= key.as_slice(),
@@ -132,14 +119,14 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     }
 
     fn current(&self) -> &Cursor<'a, S> {
-        assert!(self.standing == Standing::AtEntry, "the range stands at no entry");
+        assert!(self.state == CursorState::AtEntry, "the range is not at an entry");
         &self.cursor
     }
 
     /// The current key.
     ///
     /// # Panics
-    /// When it stands at no entry.
+    /// If the cursor is not at an entry.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         self.current().key()
@@ -148,7 +135,7 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     /// The current value.
     ///
     /// # Panics
-    /// When it stands at no entry.
+    /// If the cursor is not at an entry.
     #[must_use]
     pub fn value(&self) -> Value<'_> {
         self.current().value()
@@ -157,14 +144,56 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     /// The transaction that wrote the current entry.
     ///
     /// # Panics
-    /// When it stands at no entry.
+    /// If the cursor is not at an entry.
     #[must_use]
     pub fn version(&self) -> TxnId {
         self.current().version()
     }
 }
 
-/// How many entries lie between two bounds; none where they are the wrong way round.
+/// A double-ended iterator over the entries of a range, in key order. It ends after the first error.
+#[must_use = "iterators are lazy"]
+pub struct Entries<'a, S: PageSource + ?Sized> {
+    front: Range<'a, S>,
+    back: Range<'a, S>,
+    finished: bool,
+}
+
+impl<'a, S: PageSource + ?Sized> Entries<'a, S> {
+    pub(crate) fn new(source: &'a S, tree: TreeState, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Self {
+        let range = || Range::new(source, tree, start, end);
+        Self { front: range(), back: range(), finished: false }
+    }
+
+    fn step(&mut self, forward: bool) -> Option<Result<KeyValue<'a>, ReadError>> {
+        if self.finished {
+            return None;
+        }
+        let moved = if forward { self.front.next() } else { self.back.previous() };
+        let (this, other) = if forward { (&self.front, &self.back) } else { (&self.back, &self.front) };
+        // Each end rests on the entry that it yielded last, so the iteration ends when the two meet.
+        let found = moved.map(|found| found && (other.state != CursorState::AtEntry || other.key() != this.key()));
+        self.finished = !matches!(found, Ok(true));
+        found.map(|found| found.then(|| this.cursor.key_value())).transpose()
+    }
+}
+
+impl<'a, S: PageSource + ?Sized> Iterator for Entries<'a, S> {
+    type Item = Result<KeyValue<'a>, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.step(true)
+    }
+}
+
+impl<S: PageSource + ?Sized> DoubleEndedIterator for Entries<'_, S> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.step(false)
+    }
+}
+
+/// Counts the entries between two bounds. Only the two boundary leaves are searched; the leaves between them contribute
+/// their slot counts.
 pub fn count_range<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -173,81 +202,51 @@ pub fn count_range<S: PageSource + ?Sized>(
 ) -> Result<u64, ReadError> {
     let Some(root) = tree.root else { return Ok(0) };
     let level = checked_height(source, root, tree)? - 1;
-    let below_start = match start {
-        Bound::Unbounded => None,
-        Bound::Included(key) => Some(Edge { key, behind: false }),
-        Bound::Excluded(key) => Some(Edge { key, behind: true }),
-    };
-    let below_end = match end {
-        Bound::Unbounded => None,
-        Bound::Included(key) => Some(Edge { key, behind: true }),
-        Bound::Excluded(key) => Some(Edge { key, behind: false }),
-    };
-    match (below_start, below_end) {
-        (None, None) => Ok(tree.entries),
-        (Some(from), Some(to)) if (from.key, from.behind) >= (to.key, to.behind) => Ok(0),
-        (from, to) => count(source, root, level, from, to),
+    match (start, end) {
+        (Bound::Unbounded, Bound::Unbounded) => Ok(tree.entries),
+        _ if is_empty_range(start, end) => Ok(0),
+        _ => count_subtree(source, root, level, start, end),
     }
 }
 
-/// A place between entries: before those of `key`, or behind.
-#[derive(Clone, Copy)]
-struct Edge<'k> {
-    key: &'k [u8],
-    behind: bool,
-}
-
-/// The entries of a subtree between two edges.
-fn count<S: PageSource + ?Sized>(
+fn count_subtree<S: PageSource + ?Sized>(
     source: &S,
     number: PageNumber,
     level: u8,
-    from: Option<Edge<'_>>,
-    to: Option<Edge<'_>>,
+    start: Bound<&[u8]>,
+    end: Bound<&[u8]>,
 ) -> Result<u64, ReadError> {
     let page = source.page(number)?;
     let fail = |damage| damaged(source, number, damage);
     let node = Node::at_level(&page, level).map_err(fail)?;
-    if level == 0 {
-        let place = |edge: Edge<'_>| {
-            Ok(match node.find(edge.key)? {
-                Ok(slot) => slot + usize::from(edge.behind),
-                Err(slot) => slot,
-            })
-        };
-        let first = from.map_or(Ok(0), place).map_err(fail)?;
-        let last = to.map_or(Ok(node.count()), place).map_err(fail)?;
-        return Ok(last.saturating_sub(first) as u64);
+    let slots = node.slots_in(start, end).map_err(fail)?;
+    if level == LEAF {
+        return Ok(slots.len() as u64);
     }
-    if node.count() == 0 {
-        return Err(fail(Damage("a branch without children")));
-    }
-    let child_of = |edge: Edge<'_>| node.child_slot(edge.key);
-    let first = from.map_or(Ok(0), child_of).map_err(fail)?;
-    let last = to.map_or(Ok(node.count() - 1), child_of).map_err(fail)?;
     let mut entries = 0;
-    for slot in first..=last {
-        let child = node.child(slot).map_err(fail)?;
-        let from = from.filter(|_| slot == first);
-        let to = to.filter(|_| slot == last);
-        entries += count(source, child, level - 1, from, to)?;
+    for slot in slots.clone() {
+        let start = if slot == slots.start { start } else { Bound::Unbounded };
+        let end = if slot + 1 == slots.end { end } else { Bound::Unbounded };
+        entries += count_subtree(source, node.child(slot).map_err(fail)?, level - 1, start, end)?;
     }
     Ok(entries)
 }
 
-/// The first part of a range.
+/// The first part of a range that is deleted in several transactions.
 #[derive(Debug, Default)]
 pub struct RangePart {
-    /// How many pages it has: leaves, and what its entries own.
+    /// The number of its leaves, plus the pages that its entries own.
     pub pages: u64,
-    /// Where its long values stand: first page and number of pages of each.
+    /// Its overflow runs, as first page and page count.
     pub runs: Vec<(PageNumber, u32)>,
-    /// The first key of the range behind the part; `None` if the part is the whole range.
+    /// The first key after the part. `None` if the part is the whole range.
     pub next: Option<Vec<u8>>,
 }
 
-/// Finds the first part of a range: at most `keys` keys, and no more than `pages` pages beside those that its last key owns. At
-/// least one key, if the range has any.
+/// Finds the first part of a range: at most `keys` keys, and at most `pages` pages plus those of its last key. Both
+/// limits are needed, because one key may own a thousand pages. The part of a non-empty range has at least one key.
+///
+/// Only the leaves of the part are read, so the cost does not depend on the length of the range.
 pub fn first_part<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -258,98 +257,66 @@ pub fn first_part<S: PageSource + ?Sized>(
 ) -> Result<RangePart, ReadError> {
     let Some(root) = tree.root else { return Ok(RangePart::default()) };
     let level = checked_height(source, root, tree)? - 1;
-    let most = Limits { keys: keys.max(1), pages };
-    let mut walk = Walk { kind: tree.kind, end, keys: 0, most, part: RangePart::default() };
-    if let Walked::PartEnds(key) = walk.walk(source, root, level, start)? {
-        walk.part.next = Some(key);
-    }
+    let mut walk = PartWalk {
+        source,
+        kind: tree.kind,
+        end,
+        max_keys: keys,
+        max_pages: pages,
+        keys: 0,
+        part: RangePart::default(),
+    };
+    walk.subtree(root, level, start)?;
     Ok(walk.part)
 }
 
-struct Limits {
-    keys: u64,
-    pages: u64,
-}
-
-struct Walk<'k> {
+struct PartWalk<'a, S: ?Sized> {
+    source: &'a S,
     kind: TreeKind,
-    end: Bound<&'k [u8]>,
-    most: Limits,
+    end: Bound<&'a [u8]>,
+    max_keys: u64,
+    max_pages: u64,
     keys: u64,
-    /// What the part has so far.
     part: RangePart,
 }
 
-enum Walked {
-    /// The subtree ends before the range and the part do.
-    On,
-    RangeEnds,
-    PartEnds(Vec<u8>),
-}
-
-impl Walk<'_> {
-    fn walk<S: PageSource + ?Sized>(
-        &mut self,
-        source: &S,
-        number: PageNumber,
-        level: u8,
-        start: Bound<&[u8]>,
-    ) -> Result<Walked, ReadError> {
+impl<S: PageSource + ?Sized> PartWalk<'_, S> {
+    /// Adds the entries of a subtree to the part. Returns whether the part is complete.
+    fn subtree(&mut self, number: PageNumber, level: u8, mut start: Bound<&[u8]>) -> Result<bool, ReadError> {
+        let source = self.source;
         let page = source.page(number)?;
         let fail = |damage| damaged(source, number, damage);
         let node = Node::at_level(&page, level).map_err(fail)?;
-        if level == 0 {
-            return self.walk_leaf(node, start).map_err(fail);
-        }
-        if node.count() == 0 {
-            return Err(fail(Damage("a branch without children")));
-        }
-        let first = match start {
-            Bound::Unbounded => 0,
-            Bound::Included(key) | Bound::Excluded(key) => node.child_slot(key).map_err(fail)?,
-        };
-        for slot in first..node.count() {
-            let child = node.child(slot).map_err(fail)?;
-            let start = if slot == first { start } else { Bound::Unbounded };
-            let walked = self.walk(source, child, level - 1, start)?;
-            if !matches!(walked, Walked::On) {
-                return Ok(walked);
+        for slot in node.slots_in(start, Bound::Unbounded).map_err(fail)? {
+            let complete = match level {
+                LEAF => self.entry(node, slot).map_err(fail)?,
+                _ => self.subtree(node.child(slot).map_err(fail)?, level - 1, start)?,
+            };
+            if complete {
+                return Ok(true);
             }
+            start = Bound::Unbounded;
         }
-        Ok(Walked::On)
+        self.part.pages += u64::from(level == LEAF);
+        Ok(false)
     }
 
-    fn walk_leaf(&mut self, node: Node<'_>, start: Bound<&[u8]>) -> Result<Walked, Damage> {
-        let first = match start {
-            Bound::Unbounded => 0,
-            Bound::Included(key) => node.find(key)?.unwrap_or_else(|slot| slot),
-            Bound::Excluded(key) => node.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
-        };
-        for slot in first..node.count() {
-            let cell = node.leaf_cell(slot)?;
-            let inside = match self.end {
-                Bound::Unbounded => true,
-                Bound::Included(end) => cell.key <= end,
-                Bound::Excluded(end) => cell.key < end,
-            };
-            if !inside {
-                return Ok(Walked::RangeEnds);
-            }
-            if self.keys > 0 && (self.keys >= self.most.keys || self.part.pages >= self.most.pages) {
-                return Ok(Walked::PartEnds(cell.key.to_vec()));
-            }
-            self.keys += 1;
-            self.part.pages += match Holding::of(self.kind, &cell)?.owned {
-                Owned::Nothing => 0,
-                Owned::Run(first, length) => {
-                    let pages = run_pages(length as usize);
-                    self.part.runs.push((first, pages));
-                    u64::from(pages)
-                }
-                Owned::Values(tree) => tree.pages,
-            };
+    /// Adds an entry to the part, or returns `true` if the part is complete without it.
+    fn entry(&mut self, node: Node<'_>, slot: usize) -> Result<bool, PageDefect> {
+        let cell = node.leaf_cell(slot)?;
+        if !RangeBounds::<[u8]>::contains(&(Bound::Unbounded, self.end), cell.key) {
+            return Ok(true);
         }
-        self.part.pages += 1;
-        Ok(Walked::On)
+        if self.keys > 0 && (self.keys >= self.max_keys || self.part.pages >= self.max_pages) {
+            self.part.next = Some(cell.key.to_vec());
+            return Ok(true);
+        }
+        self.keys += 1;
+        let owned = Holding::of(self.kind, &cell)?.owned;
+        self.part.pages += owned.pages();
+        if let Owned::Run(first, length) = owned {
+            self.part.runs.push((first, run_pages(length as usize)));
+        }
+        Ok(false)
     }
 }

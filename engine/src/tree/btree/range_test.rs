@@ -1,4 +1,4 @@
-//! Ranges, prefixes and counts against a map.
+//! Compares ranges, prefixes and counts with a map.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,11 +9,11 @@ use proptest::prelude::*;
 use super::test_store::TestStore;
 use super::{PageRef, PageSource, Range, ReadError, TreeState, count_range, insert, prefix_end};
 
-type Map = BTreeMap<Vec<u8>, usize>;
+type RangeModel = BTreeMap<Vec<u8>, usize>;
 
 /// Keys in steps of three, of up to four bytes, so that many have a prefix in common; long values make more levels.
-fn tree(keys: u32, value_bytes: usize) -> (TestStore, TreeState, Map) {
-    let (mut store, mut tree, mut map) = (TestStore::new(), TreeState::default(), Map::new());
+fn tree(keys: u32, value_bytes: usize) -> (TestStore, TreeState, RangeModel) {
+    let (mut store, mut tree, mut map) = (TestStore::new(), TreeState::default(), RangeModel::new());
     for key in (0..keys).map(|key| key_of(key * 3)) {
         insert(&mut store, &mut tree, &key, &vec![1; value_bytes], TxnId(1)).unwrap();
         map.insert(key, value_bytes);
@@ -36,7 +36,7 @@ fn bound() -> impl Strategy<Value = Bound<u32>> {
     ]
 }
 
-fn within(map: &Map, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Vec<Vec<u8>> {
+fn within(map: &RangeModel, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Vec<Vec<u8>> {
     let above = |key: &[u8]| match start {
         Bound::Included(start) => key >= start,
         Bound::Excluded(start) => key > start,
@@ -107,7 +107,7 @@ fn where_a_prefix_ends() {
     assert_eq!(prefix_end(b""), Bound::Unbounded);
 }
 
-/// Has no pages: a read of one fails the test.
+/// A source that fails the test on any read.
 struct Nothing;
 
 impl PageSource for Nothing {

@@ -2,10 +2,10 @@
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::node::{Damage, LeafCell, Node, Payload};
-use super::{Entry, MAX_HEIGHT, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged};
+use super::node::{BRANCH, CellPayload, LEAF, LeafCell, Node, PageDefect};
+use super::{Entry, MAX_HEIGHT, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged, read_node};
 
-/// Where the bytes of a value stand.
+/// The location of a value's bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ValueLocation {
     /// In a leaf.
@@ -17,7 +17,7 @@ pub enum ValueLocation {
         /// In bytes.
         length: u16,
     },
-    /// In an overflow run: behind the header of each page, one page after the other.
+    /// In an overflow run: in the bodies of consecutive pages.
     Overflow {
         /// The first page of the run.
         first: PageNumber,
@@ -26,11 +26,11 @@ pub enum ValueLocation {
     },
 }
 
-/// One step of a descent; and where an entry was put, for whoever looks for it again.
+/// A page and a slot in it: one step of a descent, or the position of an inserted entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Step {
     pub(super) page: PageNumber,
-    /// The child that was taken; in the leaf, the entry or where it would go.
+    /// In a branch, the child that the descent followed. In a leaf, the entry or its insertion point.
     pub(super) slot: u16,
 }
 
@@ -38,7 +38,7 @@ pub struct Step {
 pub(super) struct Path {
     steps: [Step; MAX_HEIGHT],
     height: usize,
-    /// Whether every branch was left by its last child.
+    /// Whether the descent followed the last child of every branch.
     pub(super) rightmost: bool,
 }
 
@@ -52,7 +52,7 @@ impl Path {
     }
 }
 
-/// The height of a tree with a root, which a damaged state might exceed.
+/// Returns the height of a non-empty tree, or an error if a damaged state has an impossible height.
 pub(super) fn checked_height<S: PageSource + ?Sized>(
     source: &S,
     root: PageNumber,
@@ -61,10 +61,10 @@ pub(super) fn checked_height<S: PageSource + ?Sized>(
     if (1..=MAX_HEIGHT).contains(&usize::from(tree.height)) {
         return Ok(tree.height);
     }
-    Err(damaged(source, root, Damage("a tree of impossible height")))
+    Err(damaged(source, root, PageDefect("a tree of impossible height")))
 }
 
-/// Goes down to the leaf for `key`. The last step's slot is where the key is (`true`) or would be (`false`).
+/// Returns the path to the leaf for `key`, and whether the key exists.
 pub(super) fn descend<S: PageSource + ?Sized>(
     source: &S,
     root: PageNumber,
@@ -75,32 +75,21 @@ pub(super) fn descend<S: PageSource + ?Sized>(
     let mut path = Path { steps: [Step::default(); MAX_HEIGHT], height: usize::from(height), rightmost: true };
     let mut number = root;
     for index in 0..path.height - 1 {
-        let page = source.page(number)?;
-        let (slot, last, child) = child_for(&page, key).map_err(|damage| damaged(source, number, damage))?;
+        let (slot, last, child) = read_node(source, number, BRANCH, |node| {
+            let slot = node.child_slot(key)?;
+            Ok((slot, slot + 1 == node.count(), node.child(slot)?))
+        })?;
         path.steps[index] = Step { page: number, slot: slot as u16 };
         path.rightmost &= last;
         number = child;
     }
-    let page = source.page(number)?;
-    let found = Node::leaf(&page).and_then(|node| node.find(key)).map_err(|damage| damaged(source, number, damage))?;
+    let found = read_node(source, number, LEAF, |node| node.find(key))?;
     let (Ok(slot) | Err(slot)) = found;
     path.steps[path.height - 1] = Step { page: number, slot: slot as u16 };
     Ok((path, found.is_ok()))
 }
 
-fn child_for(page: &PageRef<'_>, key: &[u8]) -> Result<(usize, bool, PageNumber), Damage> {
-    let node = Node::branch(page)?;
-    let slot = node.child_slot(key)?;
-    Ok((slot, slot + 1 == node.count(), node.child(slot)?))
-}
-
-/// Refuses to read a tree by its values that has more than one under a key.
-#[inline]
-fn check_plain(tree: &TreeState) -> Result<(), ReadError> {
-    if tree.kind == TreeKind::Plain { Ok(()) } else { Err(ReadError::OtherKind(tree.kind)) }
-}
-
-/// Finds the leaf that holds `key`, and calls `take` with where it is, itself and the entry.
+/// Looks up `key` and calls `take` with its position, its leaf and its cell.
 #[inline]
 pub(super) fn find<'a, S: PageSource + ?Sized, T>(
     source: &'a S,
@@ -110,9 +99,7 @@ pub(super) fn find<'a, S: PageSource + ?Sized, T>(
 ) -> Result<Option<T>, ReadError> {
     let Some(mut number) = tree.root else { return Ok(None) };
     for _ in 1..checked_height(source, number, tree)? {
-        let page = source.page(number)?;
-        let child = Node::branch(&page).and_then(|node| node.child(node.child_slot(key)?));
-        number = child.map_err(|damage| damaged(source, number, damage))?;
+        number = read_node(source, number, BRANCH, |node| node.child(node.child_slot(key)?))?;
     }
     let page = source.page(number)?;
     let cell = Node::leaf(&page).and_then(|node| match node.find(key)? {
@@ -129,53 +116,50 @@ pub fn get<'a, S: PageSource + ?Sized>(
     tree: &TreeState,
     key: &[u8],
 ) -> Result<Option<Entry<'a>>, ReadError> {
-    check_plain(tree)?;
+    tree.kind.require(TreeKind::Plain)?;
     find(source, tree, key, |_, page, cell| {
         let value = match cell.payload {
-            Payload::Inline(bytes) => Value::in_page(page.clone(), cell.payload_offset, bytes.len()),
-            Payload::Overflow(first, length) => Value::in_run(source, first, length),
+            CellPayload::Inline(bytes) => Value::in_page(page.clone(), cell.payload_offset, bytes.len()),
+            CellPayload::Overflow(first, length) => Value::in_run(source, first, length),
         };
         Entry { version: cell.version, value }
     })
 }
 
-/// The version of the entry under `key`, and where its value's bytes stand. Reads no page of the value.
+/// Returns the version of an entry and the location of its value. Reads no overflow page.
 pub fn locate<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
     key: &[u8],
 ) -> Result<Option<(TxnId, ValueLocation)>, ReadError> {
-    check_plain(tree)?;
+    tree.kind.require(TreeKind::Plain)?;
     find(source, tree, key, |place, _, cell| (cell.version, location_of(place.page, cell)))
 }
 
 fn location_of(page: PageNumber, cell: &LeafCell<'_>) -> ValueLocation {
     match cell.payload {
-        Payload::Inline(bytes) => {
+        CellPayload::Inline(bytes) => {
             ValueLocation::Inline { page, offset: cell.payload_offset as u16, length: bytes.len() as u16 }
         }
-        Payload::Overflow(first, length) => ValueLocation::Overflow { first, length },
+        CellPayload::Overflow(first, length) => ValueLocation::Overflow { first, length },
     }
 }
 
-/// As [`locate`], looking first where the entry was put. What is passed must be a page of this tree still: since the entry
-/// was put there, no page was freed.
+/// Like [`locate`], but first tries the position where the entry was inserted. The page must still belong to this tree,
+/// which holds if no page was freed since.
 pub fn locate_at<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
     key: &[u8],
     put: Step,
 ) -> Result<Option<(TxnId, ValueLocation)>, ReadError> {
-    check_plain(tree)?;
-    let page = source.page(put.page)?;
-    let found = Node::leaf(&page).and_then(|node| {
+    tree.kind.require(TreeKind::Plain)?;
+    let found = read_node(source, put.page, LEAF, |node| {
         let slot = usize::from(put.slot);
-        // Others may have been put before it, or a split taken it away.
+        // Later inserts may have shifted the entry, and a split may have moved it to another page.
         let found = if slot < node.count() && node.key(slot)? == key { Ok(slot) } else { node.find(key)? };
-        found.ok().map(|slot| node.leaf_cell(slot)).transpose()
-    });
-    match found.map_err(|damage| damaged(source, put.page, damage))? {
-        Some(cell) => Ok(Some((cell.version, location_of(put.page, &cell)))),
-        None => locate(source, tree, key),
-    }
+        let cell = found.ok().map(|slot| node.leaf_cell(slot)).transpose()?;
+        Ok(cell.map(|cell| (cell.version, location_of(put.page, &cell))))
+    })?;
+    if found.is_some() { Ok(found) } else { locate(source, tree, key) }
 }

@@ -1,4 +1,4 @@
-//! How full pages are, how little is touched, and that nothing is lost.
+//! Fill factors, the number of bytes that a change touches, and page leaks.
 
 use std::ops::Bound;
 
@@ -14,7 +14,7 @@ use super::{
     locate, remove, remove_range,
 };
 
-/// A tree with `count` entries under big-endian numbers, put in the order that `order` gives.
+/// A tree whose keys are the big-endian numbers of `order`, inserted in that order.
 fn loaded(order: impl Iterator<Item = u32>, value_bytes: usize) -> (TestStore, TreeState) {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     for key in order {
@@ -29,7 +29,7 @@ fn shuffled(count: u32, seed: u64) -> Vec<u32> {
     keys
 }
 
-/// Bytes of leaf cells and slots against the bytes that all pages of the tree have for them.
+/// The bytes of leaf cells and slots, as a fraction of the capacity of all pages.
 fn fill(tree: &TreeState, value_bytes: usize) -> f64 {
     tree.entries as f64 * (SLOT_BYTES + LEAF_CELL_HEADER_BYTES + 4 + value_bytes) as f64
         / (tree.pages as f64 * BODY_BYTES as f64)
@@ -62,7 +62,7 @@ fn another_split_point_gives_other_pages_and_the_same_entries() {
 }
 
 #[test]
-fn taking_everything_out_gives_every_page_back() {
+fn removing_all_entries_frees_every_page() {
     for (seed, value_bytes) in [(3, 20), (4, 1_000), (5, 9_000)] {
         let (mut store, mut tree) = loaded(shuffled(3_000, seed).into_iter(), value_bytes);
         for (done, key) in shuffled(3_000, seed + 100).into_iter().enumerate() {
@@ -108,7 +108,7 @@ fn deep_trees_shrink_from_any_side() {
 }
 
 #[test]
-fn a_range_takes_whole_subtrees_without_writing_them() {
+fn a_range_frees_whole_subtrees_without_writing_them() {
     let (mut store, mut tree) = loaded(0..100_000, 60);
     let before = store.clone();
     let (start, end) = (1_000_u32.to_be_bytes(), 98_000_u32.to_be_bytes());
@@ -143,14 +143,14 @@ fn small_changes_touch_few_bytes() {
         put += store.changed_since(&before).0;
     }
     assert!(replaced / rounds <= 108);
-    // Mergers among them, where a page that is freed becomes zeros: no bytes of a record.
-    assert!(removed / rounds <= 700, "{} bytes for taking an entry out", removed / rounds);
+    // This includes merges, where the test store zeroes the freed page. A record would not contain those bytes.
+    assert!(removed / rounds <= 700, "{} bytes for removing an entry", removed / rounds);
     assert!(put / rounds <= 400, "{} bytes for putting 118", put / rounds);
     store.assert_sound(&[("t", tree)]);
 }
 
 #[test]
-fn a_long_value_is_rewritten_where_it_stands() {
+fn a_long_value_is_rewritten_in_place() {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     let mut value = vec![1; 100_000];
     insert(&mut store, &mut tree, b"document", &value, TxnId(1)).unwrap();
@@ -159,12 +159,12 @@ fn a_long_value_is_rewritten_where_it_stands() {
     value.truncate(99_000);
     insert(&mut store, &mut tree, b"document", &value, TxnId(2)).unwrap();
     let (bytes, pages) = store.changed_since(&before);
-    // What stands behind the end of the value is zero now.
+    // The bytes after the value are zero now.
     assert!(bytes < 1_010 && pages == 3, "{bytes} bytes in {pages} pages");
     assert_eq!(get(&store, &tree, b"document").unwrap().unwrap().value.to_vec().unwrap(), value);
     store.assert_sound(&[("t", tree)]);
 
-    // A shorter one stays at its place, and the pages behind it are free.
+    // A shorter value stays in place, and the surplus pages are freed.
     let place = locate(&store, &tree, b"document").unwrap().unwrap().1;
     let ValueLocation::Overflow { first, length: 99_000 } = place else { panic!("{place:?}") };
     value.truncate(20_000);

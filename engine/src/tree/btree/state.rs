@@ -1,4 +1,4 @@
-//! What is known of a tree without reading it: the value under its name in the tree of trees.
+//! The root and the counts of a tree. The tree of trees stores them under the tree's name.
 //!
 //! ```text
 //!  0        4        5      6        8           16         24         32
@@ -8,39 +8,48 @@
 //!  +--------+--------+------+--------+-----------+----------+----------+
 //! ```
 //!
-//! Root 0 (the superblock's place) stands for an empty tree; then all other fields but the kind are zero too. Kind 0 is a
-//! plain tree, whose `values` are not counted, and 1 a multi-value tree.
+//! Root 0, the superblock's page number, means an empty tree; all other fields except the kind are then zero. Kind 0 is
+//! a plain tree, which does not count `values`. Kind 1 is a multi-value tree.
 
 use calamus_disk::ids::{NEVER_REACHED, PageNumber};
+use calamus_disk::le::{u32_at, u64_at};
 
-use super::MAX_HEIGHT;
+use super::{MAX_HEIGHT, ReadError};
 
-/// What a tree holds under a key. Exhaustive: each kind has operations of its own, and a program could do nothing
-/// with a tree of a kind that it does not know.
+/// Whether a tree has one value or many per key. The enum is exhaustive, because each kind has its own operations and a
+/// program could not use an unknown kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum TreeKind {
-    /// One value of any bytes.
+    /// One value per key.
     #[default]
     Plain = 0,
-    /// Many values, sorted, each of them there once: see [`super::multi`].
+    /// A sorted set of values per key: see [`super::multi`].
     Multi = 1,
 }
 
-/// A tree.
+impl TreeKind {
+    /// Returns an error unless this is the `expected` kind.
+    #[inline]
+    pub(crate) fn require(self, expected: Self) -> Result<(), ReadError> {
+        if self == expected { Ok(()) } else { Err(ReadError::OtherKind(self)) }
+    }
+}
+
+/// The root and the counts of a tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TreeState {
-    /// The page where every descent begins; `None` in an empty tree.
+    /// The root page; `None` in an empty tree.
     pub root: Option<PageNumber>,
-    /// How many levels there are; 0 in an empty tree, 1 if the root is a leaf.
+    /// The number of levels: 0 in an empty tree, 1 if the root is a leaf.
     pub height: u8,
-    /// What the tree holds under a key. A tree that was emptied keeps it.
+    /// The kind, which an emptied tree keeps.
     pub kind: TreeKind,
-    /// How many keys there are.
+    /// The number of keys.
     pub entries: u64,
-    /// How many pages the tree has, those of overflow runs and of trees of values among them.
+    /// The number of pages, including overflow runs and trees of values.
     pub pages: u64,
-    /// How many values there are under all keys of a multi-value tree; 0 in a plain one, where `entries` says it.
+    /// The total number of values in a multi-value tree; 0 in a plain tree.
     pub values: u64,
 }
 
@@ -67,12 +76,11 @@ impl TreeState {
         bytes
     }
 
-    /// The state that these bytes encode, or `None` if they cannot be one.
+    /// Decodes a state. Returns `None` if the bytes are invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; Self::ENCODED_BYTES] = bytes.try_into().ok()?;
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"));
-        let root = u32::from_le_bytes(bytes[0..4].try_into().expect("4 bytes"));
+        let root = u32_at(bytes, 0);
         let kind = match bytes[5] {
             0 => TreeKind::Plain,
             1 => TreeKind::Multi,
@@ -82,9 +90,9 @@ impl TreeState {
             root: (root != 0).then_some(PageNumber(root)),
             height: bytes[4],
             kind,
-            entries: u64_at(8),
-            pages: u64_at(16),
-            values: u64_at(24),
+            entries: u64_at(bytes, 8),
+            pages: u64_at(bytes, 16),
+            values: u64_at(bytes, 24),
         };
         let sound = match state.root {
             None => state == Self::empty(kind),
@@ -93,13 +101,13 @@ impl TreeState {
         (sound && bytes[6..8] == [0; 2]).then_some(state)
     }
 
-    /// Whether a tree with a root can say this of itself.
+    /// Whether the height and the counts are possible for a non-empty tree.
     fn has_sound_counts(&self) -> bool {
         let values = match self.kind {
             TreeKind::Plain => self.values == 0,
             TreeKind::Multi => self.values >= self.entries,
         };
-        // Page numbers have 32 bits, and no tree gets so many entries that a count of them could not go on.
+        // Page numbers have 32 bits, and no real tree comes close to overflowing its entry count.
         let pages = self.pages > 0 && self.pages <= u64::from(u32::MAX);
         let entries = self.entries > 0 && self.entries.max(self.values) < NEVER_REACHED;
         (1..=MAX_HEIGHT).contains(&usize::from(self.height)) && entries && pages && values
@@ -142,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_states_are_refused() {
+    fn impossible_states_are_rejected() {
         let state = TreeState { root: Some(PageNumber(9)), height: 1, entries: 1, pages: 1, ..Default::default() };
         let good = state.encode();
         assert!(TreeState::decode(&good).is_some());

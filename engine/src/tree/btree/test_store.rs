@@ -1,4 +1,4 @@
-//! A store of pages in a `HashMap`, with a real allocator and nothing else, for tests.
+//! A page store for tests: a `HashMap` and a real allocator.
 
 use std::collections::HashMap;
 
@@ -41,7 +41,7 @@ impl BitmapPages for Pages {
     }
 }
 
-/// Pages in memory. What is freed becomes zeros at once.
+/// Pages in memory. Freed pages are zeroed at once.
 #[derive(Clone)]
 pub(crate) struct TestStore {
     pub(crate) pages: Pages,
@@ -64,7 +64,7 @@ impl TestStore {
         Self { pages, allocator, page_count, policy, mutations: 0 }
     }
 
-    /// Ends a batch: the file gets shorter, if it can.
+    /// Truncates the free tail of the file, as the end of a batch does.
     pub(crate) fn trim(&mut self) -> u32 {
         let trimmed = self.allocator.trim_tail(&mut self.pages, &mut self.page_count).unwrap();
         let page_count = self.page_count;
@@ -72,7 +72,7 @@ impl TestStore {
         trimmed
     }
 
-    /// The state with these trees named in the tree of trees, a superblock and all checksums.
+    /// Returns a complete state: a tree of trees that lists `trees`, a superblock, and all checksums.
     pub(crate) fn sealed(&self, trees: &[(&str, TreeState)]) -> Self {
         let mut sealed = self.clone();
         let mut of_trees = TreeState::default();
@@ -112,13 +112,13 @@ impl TestStore {
         assert_eq!(loaded.free_pages(), self.allocator.free_pages());
     }
 
-    /// How many pages are allocated beside superblock and bitmaps.
+    /// The number of allocated pages, without the superblock and the bitmaps.
     pub(crate) fn allocated(&self) -> u64 {
         let groups = self.page_count.div_ceil(crate::tree::alloc::PAGES_PER_GROUP);
         u64::from(self.page_count - self.allocator.free_pages() - 1 - groups)
     }
 
-    /// How many bytes differ from an earlier state, in how many pages.
+    /// The number of bytes and of pages that differ from an earlier state.
     pub(crate) fn changed_since(&self, before: &Self) -> (usize, usize) {
         let zeros = Page::zeroed();
         let mut changed = (0, 0);

@@ -1,4 +1,4 @@
-//! Reading values, without copying them where they stand.
+//! Zero-copy access to values.
 
 use std::ops::Deref;
 
@@ -8,7 +8,7 @@ use super::overflow::{OVERFLOW_CAPACITY_BYTES, run_page, run_pages};
 use super::{AsPageSource, PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_HEADER_BYTES;
 
-/// What a tree holds under a key.
+/// The value of a key, and its version.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Entry<'a> {
@@ -18,13 +18,13 @@ pub struct Entry<'a> {
     pub value: Value<'a>,
 }
 
-/// A value, where it stands.
+/// A reference to a value in its pages.
 #[derive(Clone)]
-pub struct Value<'a>(Place<'a>);
+pub struct Value<'a>(ValueBytes<'a>);
 
 #[derive(Clone)]
-enum Place<'a> {
-    /// A part of a page that somebody else holds.
+enum ValueBytes<'a> {
+    /// Part of a page that a cursor holds.
     Borrowed(&'a [u8]),
     /// A part of a page.
     Page { page: PageRef<'a>, start: usize, length: usize },
@@ -34,23 +34,23 @@ enum Place<'a> {
 
 impl<'a> Value<'a> {
     pub(super) fn borrowed(bytes: &'a [u8]) -> Self {
-        Self(Place::Borrowed(bytes))
+        Self(ValueBytes::Borrowed(bytes))
     }
 
     pub(super) fn in_page(page: PageRef<'a>, start: usize, length: usize) -> Self {
-        Self(Place::Page { page, start, length })
+        Self(ValueBytes::Page { page, start, length })
     }
 
     pub(super) fn in_run<S: PageSource + ?Sized>(source: &'a S, first: PageNumber, length: u32) -> Self {
-        Self(Place::Run { source: AsPageSource::as_page_source(source), first, length: length as usize })
+        Self(ValueBytes::Run { source: AsPageSource::as_page_source(source), first, length: length as usize })
     }
 
     /// The value's length, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match &self.0 {
-            Place::Borrowed(bytes) => bytes.len(),
-            Place::Page { length, .. } | Place::Run { length, .. } => *length,
+            ValueBytes::Borrowed(bytes) => bytes.len(),
+            ValueBytes::Page { length, .. } | ValueBytes::Run { length, .. } => *length,
         }
     }
 
@@ -60,21 +60,21 @@ impl<'a> Value<'a> {
         self.len() == 0
     }
 
-    /// The value, if it stands in a leaf, or in a single page that [`Self::load`] has read.
+    /// The value as one slice, if it is in a leaf or was loaded by [`Self::load`].
     #[must_use]
     pub fn as_slice(&self) -> Option<&[u8]> {
         match &self.0 {
-            Place::Borrowed(bytes) => Some(bytes),
-            Place::Page { page, start, length } => Some(&page.bytes()[*start..start + length]),
-            Place::Run { .. } => None,
+            ValueBytes::Borrowed(bytes) => Some(bytes),
+            ValueBytes::Page { page, start, length } => Some(&page.bytes()[*start..start + length]),
+            ValueBytes::Run { .. } => None,
         }
     }
 
-    /// Reads the page of a value that fills no more than one page of an overflow run, so that [`Self::as_slice`] has
-    /// it. Other values stay as they are.
+    /// Loads a value that occupies a single overflow page, so that [`Self::as_slice`] returns it. Other values are
+    /// unchanged.
     pub fn load(self) -> Result<Self, ReadError> {
         match self.0 {
-            Place::Run { source, first, length } if length <= OVERFLOW_CAPACITY_BYTES => {
+            ValueBytes::Run { source, first, length } if length <= OVERFLOW_CAPACITY_BYTES => {
                 let page = run_page(source, first, 0)?;
                 Ok(Self::in_page(page, PAGE_HEADER_BYTES, length))
             }
@@ -82,7 +82,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The value in parts, each of them a part of one page; none for an empty value.
+    /// Iterates over the value, one chunk per page. An empty value has no chunks.
     #[must_use]
     pub fn chunks(&self) -> Chunks<'a> {
         Chunks { place: self.0.clone(), next: 0 }
@@ -118,9 +118,9 @@ impl std::fmt::Debug for Value<'_> {
     }
 }
 
-/// Iterates over the parts of a value. Ends after an error.
+/// An iterator over the chunks of a value. It ends after the first error.
 pub struct Chunks<'a> {
-    place: Place<'a>,
+    place: ValueBytes<'a>,
     next: u32,
 }
 
@@ -130,21 +130,23 @@ impl<'a> Iterator for Chunks<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let number = self.next;
         let total = match &self.place {
-            Place::Borrowed(bytes) => u32::from(!bytes.is_empty()),
-            Place::Page { length, .. } => u32::from(*length > 0),
-            Place::Run { length, .. } => run_pages(*length),
+            ValueBytes::Borrowed(bytes) => u32::from(!bytes.is_empty()),
+            ValueBytes::Page { length, .. } => u32::from(*length > 0),
+            ValueBytes::Run { length, .. } => run_pages(*length),
         };
         if number >= total {
             return None;
         }
         self.next = number + 1;
         Some(Ok(match &self.place {
-            Place::Borrowed(bytes) => ValueChunk(Held::Borrowed(bytes)),
-            Place::Page { page, start, length } => ValueChunk(Held::Page(page.clone(), *start, start + length)),
-            Place::Run { source, first, length } => match run_page(*source, *first, number) {
+            ValueBytes::Borrowed(bytes) => ValueChunk(ChunkBytes::Borrowed(bytes)),
+            ValueBytes::Page { page, start, length } => {
+                ValueChunk(ChunkBytes::Page(page.clone(), *start, start + length))
+            }
+            ValueBytes::Run { source, first, length } => match run_page(*source, *first, number) {
                 Ok(page) => {
                     let bytes = (length - number as usize * OVERFLOW_CAPACITY_BYTES).min(OVERFLOW_CAPACITY_BYTES);
-                    ValueChunk(Held::Page(page, PAGE_HEADER_BYTES, PAGE_HEADER_BYTES + bytes))
+                    ValueChunk(ChunkBytes::Page(page, PAGE_HEADER_BYTES, PAGE_HEADER_BYTES + bytes))
                 }
                 Err(error) => {
                     self.next = total;
@@ -155,10 +157,10 @@ impl<'a> Iterator for Chunks<'a> {
     }
 }
 
-/// A part of a value.
-pub struct ValueChunk<'a>(Held<'a>);
+/// The part of a value that lies in one page.
+pub struct ValueChunk<'a>(ChunkBytes<'a>);
 
-enum Held<'a> {
+enum ChunkBytes<'a> {
     Borrowed(&'a [u8]),
     Page(PageRef<'a>, usize, usize),
 }
@@ -168,8 +170,8 @@ impl Deref for ValueChunk<'_> {
 
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Held::Borrowed(bytes) => bytes,
-            Held::Page(page, start, end) => &page.bytes()[*start..*end],
+            ChunkBytes::Borrowed(bytes) => bytes,
+            ChunkBytes::Page(page, start, end) => &page.bytes()[*start..*end],
         }
     }
 }

@@ -1,17 +1,17 @@
 //! Page checksums, and the digest of a whole state.
 //!
-//! The digest is the sum modulo 2^128 of XXH3-128(page number, checksum) over all allocated pages: a sum, so that a
-//! changed page costs one subtraction and one addition, whatever the size of the database.
+//! The digest is the sum modulo 2^128 of XXH3-128(page number, checksum) over all allocated pages. Updating a sum costs
+//! one subtraction and one addition per changed page, whatever the size of the database.
 
 use calamus_disk::ids::PageNumber;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Page;
 
-/// The checksum that a page of this number and content must carry.
+/// Computes the checksum of a page from its number and content.
 #[must_use]
 pub fn compute(number: PageNumber, page: &Page) -> u64 {
-    // Zero is kept for free pages, which have no header.
+    // Zero is reserved for free pages, which have no header.
     xxh3_64_with_seed(&page.bytes()[8..], u64::from(number.0)).max(1)
 }
 
@@ -21,7 +21,7 @@ pub fn seal(number: PageNumber, page: &mut Page) {
     page.bytes_mut()[0..8].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// Whether the page carries its checksum. A free page must be all zeros.
+/// Whether the stored checksum is correct. A free page must be all zeros.
 #[must_use]
 pub fn verify(number: PageNumber, page: &Page) -> bool {
     match page.checksum() {

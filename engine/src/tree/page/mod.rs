@@ -1,4 +1,4 @@
-//! A page: 8 KiB with a 16-byte header, whatever it holds.
+//! A page: 8 KiB, starting with a 16-byte header.
 //!
 //! ```text
 //!  0        8     9      10          12            14           16                       8192
@@ -8,10 +8,10 @@
 //!  +--------+-----+------+-----------+-------------+------------+------------------------+
 //! ```
 //!
-//! `checksum` is XXH3-64 of bytes 8.., seeded with the page number: a page in the wrong place does not verify.
-//! The fields behind `flags` mean something in tree pages only, and are zero elsewhere. A free page is all zeros.
+//! `checksum` is the XXH3-64 of bytes 8.., seeded with the page number, so a misplaced page fails verification. Only
+//! tree pages use the fields after `flags`; elsewhere they are zero. A free page is all zeros.
 //!
-//! For tools and tests that look at the disk: not covered by [what is promised](crate#what-is-stable).
+//! This module is for tools and tests, and is not [stable](crate#what-is-stable).
 
 pub mod checksum;
 pub mod superblock;
@@ -52,7 +52,7 @@ impl Page {
         Box::new(Self([0; PAGE_BYTES]))
     }
 
-    /// A page of zeros that can be shared: made in its place, where an `Arc` made of a box would be a copy.
+    /// A zeroed page, allocated directly in an `Arc`. Converting a `Box` would copy it.
     #[must_use]
     pub(crate) fn shared_zeroed() -> Arc<Self> {
         Arc::new(Self([0; PAGE_BYTES]))
@@ -70,7 +70,7 @@ impl Page {
         &self.0
     }
 
-    /// All bytes, to change.
+    /// All bytes, mutably.
     pub fn bytes_mut(&mut self) -> &mut [u8; PAGE_BYTES] {
         &mut self.0
     }
@@ -78,10 +78,10 @@ impl Page {
     /// The stored checksum; 0 on a free page.
     #[must_use]
     pub fn checksum(&self) -> u64 {
-        u64::from_le_bytes(self.0[0..8].try_into().expect("8 bytes"))
+        calamus_disk::le::u64_at(&self.0, 0)
     }
 
-    /// What the page holds, or `None` for a kind that does not exist.
+    /// The kind of the page, or `None` if the kind byte is invalid.
     #[must_use]
     pub fn kind(&self) -> Option<PageKind> {
         Some(match self.0[8] {
@@ -95,7 +95,7 @@ impl Page {
         })
     }
 
-    /// Sets what the page holds.
+    /// Sets the kind of the page.
     pub fn set_kind(&mut self, kind: PageKind) {
         self.0[8] = kind as u8;
     }

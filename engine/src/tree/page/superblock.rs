@@ -1,4 +1,4 @@
-//! Page 0: what the whole state is.
+//! Page 0: the root of a state of the database.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -15,6 +15,7 @@
 //! ```
 
 use calamus_disk::ids::{DatabaseId, Timeline, TxnId};
+use calamus_disk::le::{u32_at, u64_at, u128_at};
 
 use crate::tree::btree::{TreeKind, TreeState};
 
@@ -26,7 +27,7 @@ const TREES_OFFSET: usize = 72;
 const END_OFFSET: usize = TREES_OFFSET + TreeState::ENCODED_BYTES;
 const _: () = assert!(PAGE_HEADER_BYTES == 16 && END_OFFSET == 104);
 
-/// The least page count: the superblock and the first allocation bitmap.
+/// The minimum page count: the superblock and the first allocation bitmap.
 pub const MIN_PAGE_COUNT: u32 = 2;
 
 /// The content of page 0.
@@ -36,32 +37,30 @@ pub struct Superblock {
     pub txn_id: TxnId,
     /// The length of the data file, in pages.
     pub page_count: u32,
-    /// The tree of trees: under each name, the state of a tree.
+    /// The tree of trees, which maps names to tree states.
     pub trees: TreeState,
-    /// Names the database for ever.
+    /// The permanent id of the database.
     pub database_id: DatabaseId,
-    /// Which restore it comes from.
+    /// Identifies the restore that this state descends from.
     pub timeline: Timeline,
-    /// When the last batch was made, in microseconds since 1970.
+    /// When the last batch was sealed, in microseconds since 1970.
     pub wall_time_micros: u64,
 }
 
 impl Superblock {
-    /// Reads page 0; the error says what is wrong with it. The page's checksum is the caller's business.
+    /// Decodes page 0, or describes its defect. The caller verifies the checksum.
     pub fn decode(page: &Page) -> Result<Self, &'static str> {
         let bytes = page.bytes();
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"));
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"));
         if page.kind() != Some(PageKind::Superblock) || bytes[9..PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0) {
             return Err("page 0 is not a superblock");
         }
         if bytes[16..24] != MAGIC {
             return Err("the superblock has a wrong magic");
         }
-        if u32_at(24) != FORMAT_VERSION {
+        if u32_at(bytes, 24) != FORMAT_VERSION {
             return Err("the superblock has an unknown format version");
         }
-        let page_count = u32_at(28);
+        let page_count = u32_at(bytes, 28);
         if page_count < MIN_PAGE_COUNT {
             return Err("the superblock has an impossible page count");
         }
@@ -72,19 +71,19 @@ impl Superblock {
             return Err("the superblock has a tree of trees of the wrong kind");
         }
         if bytes[END_OFFSET..].iter().any(|byte| *byte != 0) {
-            return Err("the superblock has bytes behind its fields");
+            return Err("the superblock has bytes after its fields");
         }
         Ok(Self {
-            txn_id: TxnId(u64_at(32)),
+            txn_id: TxnId(u64_at(bytes, 32)),
             page_count,
             trees,
-            database_id: DatabaseId(u128::from_le_bytes(bytes[56..72].try_into().expect("16 bytes"))),
-            timeline: Timeline(u64_at(40)),
-            wall_time_micros: u64_at(48),
+            database_id: DatabaseId(u128_at(bytes, 56)),
+            timeline: Timeline(u64_at(bytes, 40)),
+            wall_time_micros: u64_at(bytes, 48),
         })
     }
 
-    /// Writes page 0; the checksum in its header stays as it is.
+    /// Encodes page 0. Does not update the checksum.
     pub fn encode(&self, page: &mut Page) {
         assert!(self.page_count >= MIN_PAGE_COUNT, "a page count of {}", self.page_count);
         page.set_kind(PageKind::Superblock);
@@ -132,9 +131,9 @@ mod tests {
         assert_eq!(Superblock::decode(&page), Ok(example()));
     }
 
-    /// The state of a tree was shorter in the first version, and slots of tree pages were in the second.
+    /// Version 1 had shorter tree states, and version 2 had shorter slots.
     #[test]
-    fn older_versions_are_refused() {
+    fn older_versions_are_rejected() {
         for version in [1, 2] {
             let mut page = Page::zeroed();
             example().encode(&mut page);
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_superblock_is_refused() {
+    fn invalid_superblocks_are_rejected() {
         let mut page = Page::zeroed();
         assert!(Superblock::decode(&page).is_err(), "a page of zeros");
         example().encode(&mut page);

@@ -1,6 +1,4 @@
-//! Adding and removing a value.
-//!
-//! Removing many values of a key at once.
+//! Adding and removing values.
 
 use std::ops::{Bound, RangeBounds};
 
@@ -9,35 +7,28 @@ use calamus_disk::ids::TxnId;
 use super::payload::{List, Values, encode_list, encode_tree, list_bytes, list_fits, list_fits_well};
 use super::read::place_of;
 use crate::tree::btree::insert::{insert_value, put_new_cell, replace_cell};
-use crate::tree::btree::node::{Cell, Node, Payload};
-use crate::tree::btree::remove::{free_tree, remove_cell, take_off, take_out, take_range};
+use crate::tree::btree::node::{Cell, CellPayload, LEAF};
+use crate::tree::btree::remove::{free_tree, remove_cell, remove_entries, remove_entry, subtract};
 use crate::tree::btree::search::{Path, Step, descend, find};
 use crate::tree::btree::{
-    KeyError, MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, damaged, key_behind_leaf,
+    KeyError, MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, check_entry, key_after_leaf,
+    read_node,
 };
 
-/// Whether a value can stand under a key of a multi-value tree.
+/// Checks the length of a value for a multi-value tree. The limits are those of a key.
 pub fn check_value(value: &[u8]) -> Result<(), KeyError> {
-    match value.len() {
-        0 => Err(KeyError::Empty),
-        bytes if bytes > MAX_KEY_BYTES => Err(KeyError::KeyTooLong(bytes)),
-        _ => Ok(()),
-    }
+    check_entry(value, 0)
 }
 
 fn assert_may_change(tree: &TreeState, key: &[u8], value: &[u8]) {
-    assert!(tree.kind == TreeKind::Multi, "a value is added to and removed from a multi-value tree");
-    for bytes in [key, value] {
-        if let Err(error) = check_value(bytes) {
-            panic!("{error}");
-        }
-    }
+    assert!(tree.kind == TreeKind::Multi, "the operation needs a multi-value tree");
+    check_value(key).and(check_value(value)).unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// Adds a value under a key; `false`, and nothing changed, if it is there already.
+/// Adds a value to a key. Returns `false` and changes nothing if the value exists.
 ///
 /// # Panics
-/// When key or value has no or more than [`MAX_KEY_BYTES`] bytes. When the tree is not a multi-value tree.
+/// If the key or the value is empty or longer than [`MAX_KEY_BYTES`], or the tree is plain.
 pub fn add<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -47,34 +38,34 @@ pub fn add<S: PageStore + ?Sized>(
 ) -> Result<bool, ReadError> {
     assert_may_change(tree, key, value);
     store.note_mutation();
-    let path = tree.root.map(|root| descend(&*store, root, tree, key)).transpose()?;
+    let path = tree.root.map(|root| descend(store, root, tree, key)).transpose()?;
     let Some((path, true)) = path else {
         let payload = store_list(store, tree, key, encode_list([value].into_iter()), version)?;
-        let cell = Cell::leaf(key, version, Payload::Inline(&payload));
+        let cell = Cell::leaf(key, version, CellPayload::Inline(&payload));
         put_new_cell(store, tree, path.as_ref().map(|(path, _)| path), &cell)?;
         tree.values += 1;
         return Ok(true);
     };
-    let payload =
-        match values_at(&*store, path.leaf(), |list| list.find(value).err().map(|slot| list.with(slot, value)))? {
-            Found::List(None) => return Ok(false),
-            Found::List(Some(list)) => store_list(store, tree, key, list, version)?,
-            Found::Tree(mut values) => {
-                if find(&*store, &values, value, |_, _, _| ())?.is_some() {
-                    return Ok(false);
-                }
-                let before = values.pages;
-                insert_value(store, &mut values, value, version)?;
-                recount(store, tree, path.leaf(), before, values.pages)?;
-                encode_tree(&values).to_vec()
+    let payload = match values_at(store, path.leaf(), |list| list.find(value).err().map(|slot| list.with(slot, value)))?
+    {
+        ListOrTree::List(None) => return Ok(false),
+        ListOrTree::List(Some(list)) => store_list(store, tree, key, list, version)?,
+        ListOrTree::Tree(mut values) => {
+            if find(store, &values, value, |_, _, _| ())?.is_some() {
+                return Ok(false);
             }
-        };
-    replace_cell(store, tree, &path, &Cell::leaf(key, version, Payload::Inline(&payload)))?;
+            let before = values.pages;
+            insert_value(store, &mut values, value, version)?;
+            recount(store, tree, path.leaf(), before, values.pages)?;
+            encode_tree(&values).to_vec()
+        }
+    };
+    replace_cell(store, tree, &path, &Cell::leaf(key, version, CellPayload::Inline(&payload)))?;
     tree.values += 1;
     Ok(true)
 }
 
-/// Removes a value, and with the last one its key; `false`, and nothing changed, if it is not there.
+/// Removes a value, and the key with its last value. Returns `false` if the value does not exist.
 ///
 /// # Panics
 /// As [`add`].
@@ -88,49 +79,46 @@ pub fn remove_value<S: PageStore + ?Sized>(
     assert_may_change(tree, key, value);
     store.note_mutation();
     let Some(root) = tree.root else { return Ok(false) };
-    let (path, true) = descend(&*store, root, tree, key)? else { return Ok(false) };
+    let (path, true) = descend(store, root, tree, key)? else { return Ok(false) };
     let shorter = |list: List<'_>| list.find(value).ok().map(|slot| (list.count() > 1).then(|| list.without(slot)));
-    let rest = match values_at(&*store, path.leaf(), shorter)? {
-        Found::List(None) => return Ok(false),
-        Found::List(Some(rest)) => rest,
-        Found::Tree(mut values) => {
+    let rest = match values_at(store, path.leaf(), shorter)? {
+        ListOrTree::List(None) => return Ok(false),
+        ListOrTree::List(Some(rest)) => rest,
+        ListOrTree::Tree(mut values) => {
             let before = values.pages;
-            if take_out(store, &mut values, value)?.is_none() {
+            if remove_entry(store, &mut values, value)?.is_none() {
                 return Ok(false);
             }
             recount(store, tree, path.leaf(), before, values.pages)?;
             shrink(store, tree, &path, key, values)?
         }
     };
-    take_off(store, path.leaf().page, &mut tree.values, 1)?;
+    subtract(store, path.leaf().page, &mut tree.values, 1)?;
     match rest {
-        Some(payload) => replace_cell(store, tree, &path, &Cell::leaf(key, version, Payload::Inline(&payload)))?,
+        Some(payload) => replace_cell(store, tree, &path, &Cell::leaf(key, version, CellPayload::Inline(&payload)))?,
         None => remove_cell(store, tree, &path)?,
     }
     Ok(true)
 }
 
-/// What the entry at the end of a path has: what was made of its list, or its tree.
-pub(super) enum Found<T> {
+/// The result of [`values_at`].
+enum ListOrTree<T> {
     List(T),
     Tree(TreeState),
 }
-
-pub(super) fn values_at<S: PageStore + ?Sized, T>(
+/// Applies `of_list` to the list of an entry, or returns its tree of values.
+fn values_at<S: PageStore + ?Sized, T>(
     store: &S,
     leaf: Step,
     of_list: impl FnOnce(List<'_>) -> T,
-) -> Result<Found<T>, ReadError> {
-    let page = store.page(leaf.page)?;
-    let cell = Node::leaf(&page).and_then(|node| node.leaf_cell(usize::from(leaf.slot)));
-    let values = cell.and_then(|cell| cell.multi_values()).map_err(|damage| damaged(store, leaf.page, damage))?;
-    Ok(match values {
-        Values::List(list) => Found::List(of_list(list)),
-        Values::Tree(values) => Found::Tree(values),
+) -> Result<ListOrTree<T>, ReadError> {
+    read_node(store, leaf.page, LEAF, |node| match node.leaf_cell(usize::from(leaf.slot))?.multi_values()? {
+        Values::List(list) => Ok(ListOrTree::List(of_list(list))),
+        Values::Tree(values) => Ok(ListOrTree::Tree(values)),
     })
 }
 
-/// The payload for a list of values: the list, or, where that is too long for a cell, the tree that it is planted as.
+/// Returns the payload for a list. A list that is too long for a cell is converted to a tree of values.
 fn store_list<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -149,8 +137,8 @@ fn store_list<S: PageStore + ?Sized>(
     Ok(encode_tree(&values).to_vec())
 }
 
-/// The payload for a tree from which a value was taken: none, if that was the last; a list, if the rest is small.
-pub(super) fn shrink<S: PageStore + ?Sized>(
+/// Returns the payload for a tree of values after a removal: `None` if it is empty, and a list if it is small.
+fn shrink<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
     path: &Path,
@@ -160,21 +148,14 @@ pub(super) fn shrink<S: PageStore + ?Sized>(
     let (Some(root), 1) = (values.root, values.height) else {
         return Ok(values.root.map(|_| encode_tree(&values).to_vec()));
     };
-    let list = {
-        let page = store.page(root)?;
-        let read = |node: Node<'_>| {
-            let mut bytes = 0;
-            for slot in 0..node.count() {
-                bytes += node.key(slot)?.len();
-            }
-            if !list_fits_well(key.len(), list_bytes(node.count(), bytes)) {
-                return Ok(None);
-            }
-            let values = (0..node.count()).map(|slot| node.key(slot)).collect::<Result<Vec<_>, _>>()?;
-            Ok(Some(encode_list(values.into_iter())))
-        };
-        Node::leaf(&page).and_then(read).map_err(|damage| damaged(&*store, root, damage))?
-    };
+    let list = read_node(store, root, LEAF, |node| {
+        let bytes = (0..node.count()).map(|slot| node.key(slot).map(<[u8]>::len)).sum::<Result<usize, _>>()?;
+        if !list_fits_well(key.len(), list_bytes(node.count(), bytes)) {
+            return Ok(None);
+        }
+        let values = (0..node.count()).map(|slot| node.key(slot)).collect::<Result<Vec<_>, _>>()?;
+        Ok(Some(encode_list(values.into_iter())))
+    })?;
     let Some(list) = list else { return Ok(Some(encode_tree(&values).to_vec())) };
     let before = values.pages;
     free_tree(store, &mut values)?;
@@ -182,8 +163,8 @@ pub(super) fn shrink<S: PageStore + ?Sized>(
     Ok(Some(list))
 }
 
-/// The tree of values of an entry had `before` pages, and has `after`.
-pub(super) fn recount<S: PageStore + ?Sized>(
+/// Updates the page count of `tree` after a nested tree went from `before` to `after` pages.
+fn recount<S: PageStore + ?Sized>(
     store: &S,
     tree: &mut TreeState,
     leaf: Step,
@@ -191,14 +172,14 @@ pub(super) fn recount<S: PageStore + ?Sized>(
     after: u64,
 ) -> Result<(), ReadError> {
     tree.pages += after;
-    take_off(store, leaf.page, &mut tree.pages, before)
+    subtract(store, leaf.page, &mut tree.pages, before)
 }
 
-/// Removes the values of a key between two bounds, and the key with the last of them; returns how many there were. What
-/// it costs is what lies at the two ends, and a look at the pages between.
+/// Removes the values of a key between two bounds and returns their number. The key is removed with its last value.
+/// Only the pages at the two ends are written.
 ///
 /// # Panics
-/// When the tree is not a multi-value tree, or the key none.
+/// If the key is invalid or the tree is plain.
 pub fn remove_values<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -211,40 +192,35 @@ pub fn remove_values<S: PageStore + ?Sized>(
     assert!((1..=MAX_KEY_BYTES).contains(&key.len()), "a key of {} bytes", key.len());
     store.note_mutation();
     let Some(root) = tree.root else { return Ok(0) };
-    let (path, true) = descend(&*store, root, tree, key)? else { return Ok(0) };
+    let (path, true) = descend(store, root, tree, key)? else { return Ok(0) };
     let outside = |list: List<'_>| {
         let rest: Vec<&[u8]> =
             list.iter().filter(|value| !RangeBounds::<[u8]>::contains(&(start, end), *value)).collect();
         let removed = (list.count() - rest.len()) as u64;
         (removed, (!rest.is_empty()).then(|| encode_list(rest.into_iter())))
     };
-    let (removed, rest) = match values_at(&*store, path.leaf(), outside)? {
-        Found::List(list) => list,
-        Found::Tree(mut values) => {
+    let (removed, rest) = match values_at(store, path.leaf(), outside)? {
+        ListOrTree::List(list) => list,
+        ListOrTree::Tree(mut values) => {
             let before = values.pages;
-            let removed = take_range(store, &mut values, start, end)?;
+            let removed = remove_entries(store, &mut values, start, end)?;
             recount(store, tree, path.leaf(), before, values.pages)?;
-            let rest = if removed > 0 {
-                shrink(store, tree, &path, key, values)?
-            } else {
-                Some(encode_tree(&values).to_vec())
-            };
-            (removed, rest)
+            (removed, if removed > 0 { shrink(store, tree, &path, key, values)? } else { None })
         }
     };
     if removed == 0 {
         return Ok(0);
     }
-    take_off(store, path.leaf().page, &mut tree.values, removed)?;
+    subtract(store, path.leaf().page, &mut tree.values, removed)?;
     match rest {
-        Some(payload) => replace_cell(store, tree, &path, &Cell::leaf(key, version, Payload::Inline(&payload)))?,
+        Some(payload) => replace_cell(store, tree, &path, &Cell::leaf(key, version, CellPayload::Inline(&payload)))?,
         None => remove_cell(store, tree, &path)?,
     }
     Ok(removed)
 }
 
-/// How many pages the tree of values of a key has, and the least value that is behind its first leaf; `None` if the key has
-/// no such tree, or one of a single leaf.
+/// Returns the page count of a key's tree of values, and the lower bound of its second leaf. Returns `None` if there is
+/// no second leaf.
 pub fn first_leaf_of_values<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -252,5 +228,5 @@ pub fn first_leaf_of_values<S: PageSource + ?Sized>(
 ) -> Result<Option<(u64, Vec<u8>)>, ReadError> {
     let Some(place) = place_of(source, tree, key)? else { return Ok(None) };
     let Values::Tree(values) = place.values(source)? else { return Ok(None) };
-    Ok(key_behind_leaf(source, &values, &[])?.map(|end| (values.pages, end)))
+    Ok(key_after_leaf(source, &values, &[])?.map(|end| (values.pages, end)))
 }

@@ -1,4 +1,4 @@
-//! A cursor over the values of a key moves as one over a `BTreeSet` would, in each form that the values have.
+//! Compares a values cursor with a `BTreeSet`, for each storage form.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::{Keys, ValuesCursor, add};
 use crate::tree::btree::test_store::TestStore;
 use crate::tree::btree::{ReadError, TreeKind, TreeState};
 
-/// A key with every third number below `count` as values, and keys beside it.
+/// A key whose values are every third number below `count`, between two other keys.
 fn filled(count: u32) -> (TestStore, TreeState, BTreeSet<Vec<u8>>) {
     let (mut store, mut tree, mut model) = (TestStore::new(), TreeState::empty(TreeKind::Multi), BTreeSet::new());
     for value in (0..count).step_by(3) {
@@ -17,8 +17,8 @@ fn filled(count: u32) -> (TestStore, TreeState, BTreeSet<Vec<u8>>) {
         assert!(add(&mut store, &mut tree, b"key", &value, TxnId(1)).unwrap());
         model.insert(value);
     }
-    for beside in [b"a", b"z"] {
-        add(&mut store, &mut tree, beside, b"a value", TxnId(2)).unwrap();
+    for neighbour in [b"a", b"z"] {
+        add(&mut store, &mut tree, neighbour, b"a value", TxnId(2)).unwrap();
     }
     (store, tree, model)
 }
@@ -48,22 +48,22 @@ fn moves() -> impl Strategy<Value = Vec<Move>> {
 }
 
 proptest! {
-    /// From nothing and one value over a list and a page to a tree of two levels.
+    /// Covers no values, one value, a list, one page, and a tree of two levels.
     #[test]
-    fn it_moves_as_over_a_set(count in prop_oneof![Just(0_u32), Just(1), Just(150), Just(600), Just(2_000)], moves in moves()) {
+    fn a_values_cursor_agrees_with_a_set(count in prop_oneof![Just(0_u32), Just(1), Just(150), Just(600), Just(2_000)], moves in moves()) {
         let (store, tree, model) = filled(count);
         let values: Vec<&Vec<u8>> = model.iter().collect();
         let mut cursor = ValuesCursor::new(&store, &tree, b"key").unwrap();
         prop_assert_eq!(cursor.count(), values.len() as u64);
-        // One more than the value's index; 0 and one more than there are stand before and behind all of them.
+        // The 1-based index of the value. 0 is before the first value, and `len + 1` after the last.
         let mut at: Option<usize> = None;
-        let behind = values.len() + 1;
+        let past_end = values.len() + 1;
         for one in moves {
             let (there, to) = match one {
                 Move::First => (cursor.first(), 1),
-                Move::Last => (cursor.last(), behind - 1),
-                Move::Next => (cursor.next(), at.map_or(1, |at| (at + 1).min(behind))),
-                Move::Previous => (cursor.previous(), at.map_or(behind - 1, |at| at.saturating_sub(1))),
+                Move::Last => (cursor.last(), past_end - 1),
+                Move::Next => (cursor.next(), at.map_or(1, |at| (at + 1).min(past_end))),
+                Move::Previous => (cursor.previous(), at.map_or(past_end - 1, |at| at.saturating_sub(1))),
                 Move::Seek(value) => {
                     (cursor.seek(&number(value)), values.partition_point(|other| **other < number(value)) + 1)
                 }
@@ -71,13 +71,13 @@ proptest! {
                     (cursor.seek_back(&number(value)), values.partition_point(|other| **other <= number(value)))
                 }
             };
-            let expected = (1..behind).contains(&to);
+            let expected = (1..past_end).contains(&to);
             prop_assert_eq!(there.unwrap(), expected, "{:?}", one);
             prop_assert_eq!(cursor.is_at_value(), expected);
             if expected {
                 prop_assert_eq!(cursor.value(), values[to - 1].as_slice());
             }
-            // Without values it stands nowhere for ever.
+            // Without values, the cursor stays unpositioned.
             at = (!values.is_empty()).then_some(to);
         }
     }

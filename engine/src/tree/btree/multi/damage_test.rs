@@ -1,5 +1,4 @@
-//! Values that are not what was written: reading and changing them gives an error that names the page, never a panic or a
-//! wrong value, and the whole-file check finds them.
+//! Damaged values cause an error that names the page, never a panic or a wrong value. The whole-file check finds them.
 
 use std::ops::Range;
 
@@ -33,13 +32,13 @@ fn sound() -> (TestStore, TreeState) {
     (store.sealed(&[("t", tree)]), tree)
 }
 
-/// Where the payload of a key stands.
+/// The location of a key's payload.
 fn payload_of(store: &TestStore, tree: &TreeState, key: &[u8]) -> (PageNumber, Range<usize>) {
     let place = place_of(store, tree, key).unwrap().unwrap();
     (place.leaf, place.payload)
 }
 
-/// Overwrites bytes of a page, and seals it, so that no checksum tells.
+/// Overwrites bytes of a page and updates its checksum, so that only parsing can find the damage.
 fn write(store: &mut TestStore, number: PageNumber, at: usize, bytes: &[u8]) {
     let page = store.page_mut(number).unwrap();
     page.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
@@ -51,18 +50,18 @@ fn is_damage<T>(result: Result<T, ReadError>) -> bool {
 }
 
 #[test]
-fn a_list_that_cannot_be_is_damage() {
+fn an_invalid_list_is_damage() {
     let (store, tree) = sound();
     let (leaf, payload) = payload_of(&store, &tree, LIST);
     let values = 4 + 60 * 2;
     for (what, at, bytes) in [
-        ("no form that exists", 0, &[7][..]),
+        ("an unknown format", 0, &[7][..]),
         ("a tree in a list's place", 0, &[2]),
         ("a reserved byte", 1, &[1]),
         ("no values", 2, &[0, 0]),
         ("fewer values", 2, &[59, 0]),
         ("more values", 2, &[61, 0]),
-        ("more values than there is room for", 2, &[255, 255]),
+        ("more values than fit", 2, &[255, 255]),
         ("an empty value", 4, &[0, 0]),
         ("an end outside", 4, &[255, 255]),
         ("an end before the last", 8, &[1, 0]),
@@ -86,20 +85,20 @@ fn a_list_that_cannot_be_is_damage() {
 }
 
 #[test]
-fn a_tree_of_values_that_cannot_be_is_damage() {
+fn an_invalid_tree_of_values_is_damage() {
     let (store, tree) = sound();
     let (leaf, payload) = payload_of(&store, &tree, TREE);
     let outside = store.page_count.to_le_bytes();
     let of_the_tree = tree.root.unwrap().0.to_le_bytes();
     for (what, at, bytes) in [
-        ("no form that exists", 0, &[9][..]),
+        ("an unknown format", 0, &[9][..]),
         ("no height", 1, &[0]),
         ("an impossible height", 1, &[33]),
         ("reserved bytes", 2, &[1]),
         ("no root", 4, &[0; 4]),
         ("no values", 8, &[0; 8]),
         ("no pages", 16, &[0; 8]),
-        ("a root behind the end", 4, &outside),
+        ("a root beyond the end", 4, &outside),
         ("a root that is the superblock's neighbour", 4, &[1, 0, 0, 0]),
         ("a root that is another tree's", 4, &of_the_tree),
         ("a lower height", 1, &[1]),
@@ -116,7 +115,7 @@ fn a_tree_of_values_that_cannot_be_is_damage() {
     }
 }
 
-/// What only counts are wrong of reads as it was; giving it back says so, and the check finds it.
+/// Wrong counts do not affect reads. Freeing the tree reports them, and so does the check.
 #[test]
 fn wrong_counts_are_found() {
     let (store, tree) = sound();
@@ -133,7 +132,7 @@ fn wrong_counts_are_found() {
     }
 }
 
-/// A tree of values holds keys and nothing else: a page of another tree in its place is not served as values.
+/// A tree of values holds only keys, so a page of another tree must not be served as values.
 #[test]
 fn entries_with_values_are_not_served_as_values() {
     let (store, tree) = sound();
@@ -147,7 +146,7 @@ fn entries_with_values_are_not_served_as_values() {
     assert!(is_damage(cursor.seek(LIST)) && !cursor.is_at_value());
 }
 
-/// A value has 1 to `MAX_KEY_BYTES` bytes, also where a page that fits its checksum says otherwise.
+/// A value has 1 to `MAX_KEY_BYTES` bytes, even if a page with a valid checksum claims otherwise.
 #[test]
 fn a_value_of_an_impossible_length_is_not_served() {
     let (store, tree) = sound();
@@ -160,9 +159,9 @@ fn a_value_of_an_impossible_length_is_not_served() {
     let (empty, long) = (0, u16::try_from(MAX_KEY_BYTES).unwrap() + 1);
     for length in [empty, long] {
         let mut bad = store.clone();
-        // The cell of 0 stands where such a length stays in the page.
-        let room = PAGE_BYTES - cell >= LEAF_CELL_HEADER_BYTES + usize::from(length);
-        let at = if room { cell } else { PAGE_BYTES - LEAF_CELL_HEADER_BYTES - usize::from(length) };
+        // Whether a cell of this length would still end within the page.
+        let fits = PAGE_BYTES - cell >= LEAF_CELL_HEADER_BYTES + usize::from(length);
+        let at = if fits { cell } else { PAGE_BYTES - LEAF_CELL_HEADER_BYTES - usize::from(length) };
         write(&mut bad, leaf, PAGE_HEADER_BYTES, &u16::try_from(at).unwrap().to_le_bytes());
         write(&mut bad, leaf, at, &[length.to_le_bytes(), [0; 2]].concat());
         let mut cursor = ValuesCursor::new(&bad, &tree, TREE).unwrap();

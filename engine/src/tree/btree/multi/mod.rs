@@ -1,29 +1,21 @@
-//! Multi-value trees: many values under one key, sorted by their bytes, each of them there once.
+//! Multi-value trees: a sorted set of values per key.
 //!
-//! Such a tree is a tree like any other, whose leaf cells hold no value but all values of their key, in one of two forms
-//! (`payload`):
+//! A multi-value tree is an ordinary tree whose leaf cells hold all values of their key, in one of two forms:
 //!
-//! - a *list* in the cell, as long as the cell is no longer than a cell with a value may be;
-//! - a *tree of values* of their own: a tree whose keys are the values, and whose payloads are empty. It begins as one
-//!   page, and grows as any tree does.
+//! - A *list* in the cell, up to the size limit of an inline cell.
+//! - A *tree of values*: a nested tree whose keys are the values and whose payloads are empty.
 //!
-//! A list that would become too long is planted as a tree. A tree of values that shrinks to one page becomes a list again
-//! when that takes no more than half of what a list may take, so that a value that comes and goes at the limit does not
-//! take a page each time. (Under a key so long that no list fits, even one value has its page.)
+//! A list that grows too long becomes a tree. A tree of one page becomes a list again only at half the size limit, so
+//! that adding and removing one value at the limit does not allocate a page each time. If a key is so long that no list
+//! fits, even a single value needs a page.
 //!
-//! What follows from a value being a key of a tree: a value has 1 to [`MAX_KEY_BYTES`](super::MAX_KEY_BYTES) bytes. The
-//! version of an entry is that of the transaction which last added or removed a value under its key; values have none that
-//! can be asked for.
+//! Because values are stored as keys, they have 1 to [`MAX_KEY_BYTES`](super::MAX_KEY_BYTES) bytes. The version of an
+//! entry is the last transaction that added or removed one of its values. Single values expose no version.
 //!
-//! The state of a multi-value tree counts keys (`entries`), values, and the pages of trees of values among its own. What
-//! else reads a tree by its values refuses one of the other kind: see [`ReadError::OtherKind`](super::ReadError).
+//! The tree's state counts keys (`entries`), values, and pages including those of nested trees. Reading a tree as the
+//! wrong kind returns [`ReadError::OtherKind`](super::ReadError).
 //!
-//! | file | role |
-//! | --- | --- |
-//! | `payload` | what a cell holds, as bytes |
-//! | `change`, `range` | adding and removing a value; removing many |
-//! | `read` | contains, count |
-//! | `cursor`, `keys` | walking over the values of a key, and over the keys |
+//! `payload` defines the cell format, `change` adds and removes values, and `read` has lookups and cursors.
 
 mod change;
 pub(crate) mod payload;

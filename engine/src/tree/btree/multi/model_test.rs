@@ -1,8 +1,7 @@
-//! Random operations on a multi-value tree and on a map of sets must agree; after each run the whole-file check must be
-//! clean, and all pages are given back in the end.
+//! Random operations on a multi-value tree and on a map of sets must agree. After each run the whole-file check must be
+//! clean, and no page may leak.
 //!
-//! `CALAMUS_CASES` sets how many runs there are. A failure prints the operations, made as few and small as possible,
-//! and the seed that proptest needs to run them again.
+//! `CALAMUS_CASES` sets the number of runs. A failure prints the shrunk operations and the proptest seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,11 +18,11 @@ use crate::tree::btree::{
     remove, remove_range, settle_leaf,
 };
 
-type Model = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
+type MultiModel = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
 #[derive(Clone, Debug)]
-enum Operation {
-    /// Values that follow each other, in order or against it.
+enum MultiOperation {
+    /// Consecutive values, ascending or descending.
     Add {
         key: u16,
         value: u16,
@@ -55,16 +54,16 @@ enum Operation {
     Destroy,
 }
 
-/// In which form the values of a key are.
+/// The storage form of a key's values.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Form {
+enum StorageForm {
     Nothing,
     List,
     Page,
     Tree,
 }
 
-/// How long values are: a few bytes, so that hundreds are a list; up to the longest; or as numbers are.
+/// The lengths of the generated values. Hundreds of short values fit into a list.
 #[derive(Clone, Copy, Debug)]
 enum ValueShape {
     Short,
@@ -74,7 +73,7 @@ enum ValueShape {
 
 fn key_bytes(key: u16) -> Vec<u8> {
     let mut bytes = key.to_be_bytes().to_vec();
-    // Under the longest no list fits, under the one before it a value at most.
+    // No list fits under the longest key, and at most one value under the second longest.
     bytes.resize([2, 3, 40, 700, 2_000, MAX_KEY_BYTES][usize::from(key % 6)], b'k');
     bytes
 }
@@ -110,42 +109,42 @@ fn value_bound() -> impl Strategy<Value = Bound<u16>> {
     ]
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation() -> impl Strategy<Value = MultiOperation> {
     // Most values go to few keys, so that those get trees.
     let key = || prop_oneof![3 => 0..6_u16, 1 => 0..40_u16];
     let count = || prop_oneof![6 => 1..4_u16, 2 => 1..60_u16, 1 => 100..700_u16];
     prop_oneof![
         20 => (key(), 0..900_u16, count(), any::<bool>())
-            .prop_map(|(key, value, count, descending)| Operation::Add { key, value, count, descending }),
+            .prop_map(|(key, value, count, descending)| MultiOperation::Add { key, value, count, descending }),
         16 => (key(), 0..900_u16, count(), any::<bool>())
-            .prop_map(|(key, value, count, descending)| Operation::Remove { key, value, count, descending }),
-        2 => key().prop_map(|key| Operation::RemoveKey { key }),
-        2 => (bound(), bound()).prop_map(|(start, end)| Operation::RemoveRange { start, end }),
+            .prop_map(|(key, value, count, descending)| MultiOperation::Remove { key, value, count, descending }),
+        2 => key().prop_map(|key| MultiOperation::RemoveKey { key }),
+        2 => (bound(), bound()).prop_map(|(start, end)| MultiOperation::RemoveRange { start, end }),
         4 => (key(), value_bound(), value_bound())
-            .prop_map(|(key, start, end)| Operation::RemoveValues { key, start, end }),
-        2 => (0..120_u32).prop_map(|percent| Operation::Settle { percent }),
-        2 => Just(Operation::Reopen),
-        1 => Just(Operation::Destroy),
+            .prop_map(|(key, start, end)| MultiOperation::RemoveValues { key, start, end }),
+        2 => (0..120_u32).prop_map(|percent| MultiOperation::Settle { percent }),
+        2 => Just(MultiOperation::Reopen),
+        1 => Just(MultiOperation::Destroy),
     ]
 }
 
-struct Run {
+struct MultiRun {
     store: TestStore,
     tree: TreeState,
-    model: Model,
+    model: MultiModel,
     shape: ValueShape,
     txn: u64,
     mutations: u64,
-    /// From which form to which the values of a key went.
-    transitions: BTreeSet<(Form, Form)>,
+    /// The changes of storage form seen so far.
+    transitions: BTreeSet<(StorageForm, StorageForm)>,
 }
 
-impl Run {
+impl MultiRun {
     fn new(shape: ValueShape, policy: SplitPolicy) -> Self {
         Self {
             store: TestStore::with_policy(policy),
             tree: TreeState::empty(TreeKind::Multi),
-            model: Model::new(),
+            model: MultiModel::new(),
             shape,
             txn: 0,
             mutations: 0,
@@ -153,12 +152,12 @@ impl Run {
         }
     }
 
-    fn form(&self, key: &[u8]) -> Form {
-        let Some(place) = place_of(&self.store, &self.tree, key).unwrap() else { return Form::Nothing };
+    fn form(&self, key: &[u8]) -> StorageForm {
+        let Some(place) = place_of(&self.store, &self.tree, key).unwrap() else { return StorageForm::Nothing };
         match place.values(&self.store).unwrap() {
-            Values::List(_) => Form::List,
-            Values::Tree(TreeState { height: 1, .. }) => Form::Page,
-            Values::Tree(_) => Form::Tree,
+            Values::List(_) => StorageForm::List,
+            Values::Tree(TreeState { height: 1, .. }) => StorageForm::Page,
+            Values::Tree(_) => StorageForm::Tree,
         }
     }
 
@@ -186,7 +185,7 @@ impl Run {
         }
     }
 
-    /// Moves what can be moved below a part of the file, in percent, a few pages at a time.
+    /// Moves pages into the first `percent` of the file, a few at a time.
     fn settle(&mut self, percent: u32) {
         let end = PageNumber((u64::from(self.store.page_count) * u64::from(percent) / 100) as u32);
         let limits = SettleLimits { end, pages: 3, longest_run: 3 };
@@ -195,7 +194,7 @@ impl Run {
             let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
             assert!(settled.moved <= limits.pages, "{settled:?}");
             if !settled.done {
-                assert!(settled.moved > 0, "it never ends");
+                assert!(settled.moved > 0, "no progress");
                 continue;
             }
             match settled.next {
@@ -206,39 +205,39 @@ impl Run {
         assert_eq!(TreeState { root: before.root, ..self.tree }, before);
     }
 
-    fn apply(&mut self, operation: &Operation) {
+    fn apply(&mut self, operation: &MultiOperation) {
         match operation.clone() {
-            Operation::Add { key, value, count, descending } => {
+            MultiOperation::Add { key, value, count, descending } => {
                 for index in 0..count {
                     self.add(key, if descending { value + count - index } else { value + index });
                 }
             }
-            Operation::Remove { key, value, count, descending } => {
+            MultiOperation::Remove { key, value, count, descending } => {
                 for index in 0..count {
                     self.remove(key, if descending { value + count - index } else { value + index });
                 }
             }
-            Operation::RemoveKey { key } => {
+            MultiOperation::RemoveKey { key } => {
                 let key = key_bytes(key);
                 let removed = remove(&mut self.store, &mut self.tree, &key).unwrap();
                 assert_eq!(removed.is_some(), self.model.remove(&key).is_some());
                 self.mutations += 1;
             }
-            Operation::RemoveValues { key, start, end } => {
+            MultiOperation::RemoveValues { key, start, end } => {
                 let (start, end) = (
                     start.map(|value| value_bytes(self.shape, value)),
                     end.map(|value| value_bytes(self.shape, value)),
                 );
                 self.remove_values(key, start, end);
             }
-            Operation::RemoveRange { start, end } => self.remove_range(start.map(key_bytes), end.map(key_bytes)),
-            Operation::Settle { percent } => self.settle(percent),
-            Operation::Reopen => {
+            MultiOperation::RemoveRange { start, end } => self.remove_range(start.map(key_bytes), end.map(key_bytes)),
+            MultiOperation::Settle { percent } => self.settle(percent),
+            MultiOperation::Reopen => {
                 self.tree = TreeState::decode(&self.tree.encode()).unwrap();
                 self.store.trim();
                 self.store.allocator = crate::tree::alloc::Allocator::load(&self.store, self.store.page_count).unwrap();
             }
-            Operation::Destroy => self.destroy(),
+            MultiOperation::Destroy => self.destroy(),
         }
         assert_eq!(self.tree.entries, self.model.len() as u64);
         assert_eq!(self.tree.values, self.model.values().map(|values| values.len() as u64).sum::<u64>());
@@ -276,7 +275,7 @@ impl Run {
     fn destroy(&mut self) {
         destroy(&mut self.store, &mut self.tree).unwrap();
         assert_eq!(self.tree, TreeState::empty(TreeKind::Multi));
-        assert_eq!(self.store.allocated(), 0, "all pages are given back");
+        assert_eq!(self.store.allocated(), 0, "all pages are freed");
         self.model.clear();
         self.mutations += 1;
     }
@@ -310,7 +309,7 @@ proptest! {
         shape in prop_oneof![Just(ValueShape::Short), Just(ValueShape::Long), Just(ValueShape::Number)],
         percent in prop_oneof![3 => Just(50_u8), 1 => 0..=100_u8],
     ) {
-        let mut run = Run::new(shape, SplitPolicy { percent });
+        let mut run = MultiRun::new(shape, SplitPolicy { percent });
         for operation in &operations {
             run.apply(operation);
         }
@@ -319,39 +318,51 @@ proptest! {
     }
 }
 
-/// Through all forms and back, under a key of each length; the model test would not say if it never came there.
+/// Covers every change of form for every key length, which the random test does not guarantee.
 #[test]
 fn values_go_from_list_to_page_to_tree_and_back() {
     for key in 0..6 {
-        let mut run = Run::new(ValueShape::Number, SplitPolicy::default());
-        run.apply(&Operation::Add { key, value: 0, count: 900, descending: false });
+        let mut run = MultiRun::new(ValueShape::Number, SplitPolicy::default());
+        run.apply(&MultiOperation::Add { key, value: 0, count: 900, descending: false });
         run.look();
-        run.apply(&Operation::Remove { key, value: 0, count: 900, descending: key % 2 == 0 });
+        run.apply(&MultiOperation::Remove { key, value: 0, count: 900, descending: key % 2 == 0 });
         run.remove(key, 900);
         run.remove(key, 0);
         run.look();
         let list_fits = key_bytes(key).len() < MAX_KEY_BYTES;
-        let mut expected =
-            BTreeSet::from([(Form::Page, Form::Page), (Form::Page, Form::Tree), (Form::Tree, Form::Tree)]);
-        expected.insert((Form::Tree, Form::Page));
+        let mut expected = BTreeSet::from([
+            (StorageForm::Page, StorageForm::Page),
+            (StorageForm::Page, StorageForm::Tree),
+            (StorageForm::Tree, StorageForm::Tree),
+        ]);
+        expected.insert((StorageForm::Tree, StorageForm::Page));
         if list_fits {
-            expected.extend([(Form::Nothing, Form::List), (Form::List, Form::Page), (Form::List, Form::Nothing)]);
+            expected.extend([
+                (StorageForm::Nothing, StorageForm::List),
+                (StorageForm::List, StorageForm::Page),
+                (StorageForm::List, StorageForm::Nothing),
+            ]);
         } else {
-            expected.extend([(Form::Nothing, Form::Page), (Form::Page, Form::Nothing)]);
+            expected.extend([(StorageForm::Nothing, StorageForm::Page), (StorageForm::Page, StorageForm::Nothing)]);
         }
         assert!(run.transitions.is_superset(&expected), "key {key}: {:?}", run.transitions);
-        assert_eq!(run.transitions.contains(&(Form::Page, Form::List)), list_fits, "key {key}: {:?}", run.transitions);
+        assert_eq!(
+            run.transitions.contains(&(StorageForm::Page, StorageForm::List)),
+            list_fits,
+            "key {key}: {:?}",
+            run.transitions
+        );
         assert_eq!((run.tree, run.store.allocated()), (TreeState::empty(TreeKind::Multi), 0));
     }
 }
 
-/// A value that comes and goes where a list just became a page does not take and free a page each time.
+/// Adding and removing one value at the size limit of a list must not allocate and free a page each time.
 #[test]
-fn a_value_that_comes_and_goes_at_the_limit_leaves_the_form_alone() {
-    let mut run = Run::new(ValueShape::Number, SplitPolicy::default());
+fn the_form_is_stable_at_the_size_limit() {
+    let mut run = MultiRun::new(ValueShape::Number, SplitPolicy::default());
     let limit = (0..).find(|value| {
         run.add(0, *value);
-        run.form(&key_bytes(0)) == Form::Page
+        run.form(&key_bytes(0)) == StorageForm::Page
     });
     let limit = limit.unwrap();
     run.transitions.clear();
@@ -359,7 +370,7 @@ fn a_value_that_comes_and_goes_at_the_limit_leaves_the_form_alone() {
         run.remove(0, limit);
         run.add(0, limit);
     }
-    assert_eq!(run.transitions, BTreeSet::from([(Form::Page, Form::Page)]));
+    assert_eq!(run.transitions, BTreeSet::from([(StorageForm::Page, StorageForm::Page)]));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What a leaf cell of a multi-value tree holds: all values of its key.
+//! The payload of a leaf cell in a multi-value tree: all values of its key.
 //!
 //! ```text
 //! list:            0     1     2       4             4+2n
@@ -14,12 +14,13 @@
 //!                  +-----+--------+-------+--------+---------+---------+
 //! ```
 //!
-//! The values of a list ascend strictly. Neither form is ever empty: a key without values is not there. All of a list is
-//! checked before any of it is used; it has at most 2 KiB.
+//! The values of a list ascend strictly. Neither form is ever empty, because a key is removed with its last value. A
+//! list has at most 2 KiB, and is validated completely before use.
 
 use calamus_disk::ids::PageNumber;
+use calamus_disk::le::{u16_at, u32_at, u64_at};
 
-use crate::tree::btree::node::{Damage, LEAF_CELL_HEADER_BYTES, MAX_INLINE_CELL_BYTES, SUB_TREE_BYTES};
+use crate::tree::btree::node::{LEAF_CELL_HEADER_BYTES, MAX_INLINE_CELL_BYTES, PageDefect, SUB_TREE_BYTES};
 use crate::tree::btree::{MAX_HEIGHT, MAX_KEY_BYTES, TreeState};
 
 const LIST: u8 = 1;
@@ -33,21 +34,22 @@ const _: () = assert!(SUB_TREE_BYTES == 24 && MAX_INLINE_CELL_BYTES + MAX_KEY_BY
 pub(crate) enum Values<'p> {
     /// In the cell.
     List(List<'p>),
-    /// In a tree of their own, as whose keys they are.
+    /// As the keys of a nested tree.
     Tree(TreeState),
 }
 
 impl<'p> Values<'p> {
-    /// Reads a payload, and checks all that it says.
-    pub(crate) fn parse(payload: &'p [u8]) -> Result<Self, Damage> {
+    /// Parses and validates a payload.
+    pub(crate) fn parse(payload: &'p [u8]) -> Result<Self, PageDefect> {
         match payload.first() {
             Some(&LIST) => List::parse(payload).map(Self::List),
-            Some(&TREE) => decode_tree(payload).map(Self::Tree).ok_or(Damage("a tree of values that cannot be one")),
-            _ => Err(Damage("values in no form that exists")),
+            Some(&TREE) => {
+                decode_tree(payload).map(Self::Tree).ok_or(PageDefect("an invalid reference to a tree of values"))
+            }
+            _ => Err(PageDefect("values in an unknown format")),
         }
     }
 
-    /// How many there are.
     pub(crate) fn count(&self) -> u64 {
         match self {
             Self::List(list) => list.count() as u64,
@@ -56,22 +58,22 @@ impl<'p> Values<'p> {
     }
 }
 
-/// Whether a payload may stand in the cell of a key, by their lengths in bytes.
+/// Whether a list fits into the cell of its key.
 pub(crate) fn list_fits(key_bytes: usize, list_bytes: usize) -> bool {
     LEAF_CELL_HEADER_BYTES + key_bytes + list_bytes <= MAX_INLINE_CELL_BYTES
 }
 
-/// Whether a tree of values is better a list again, as which it would have so many bytes.
+/// Whether a list is small enough to replace a tree of values.
 pub(crate) fn list_fits_well(key_bytes: usize, list_bytes: usize) -> bool {
     list_fits(key_bytes, 0) && list_bytes <= (MAX_INLINE_CELL_BYTES - LEAF_CELL_HEADER_BYTES - key_bytes) / 2
 }
 
-/// How long a list is, in bytes, of so many values, which have so many bytes together.
+/// The encoded size of a list of `count` values that have `value_bytes` in total.
 pub(crate) fn list_bytes(count: usize, value_bytes: usize) -> usize {
     LIST_HEADER_BYTES + count * END_BYTES + value_bytes
 }
 
-/// A list of values, checked.
+/// A validated list of values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct List<'p> {
     ends: &'p [u8],
@@ -79,48 +81,44 @@ pub(crate) struct List<'p> {
 }
 
 impl<'p> List<'p> {
-    /// Reads a list and checks it.
-    fn parse(payload: &'p [u8]) -> Result<Self, Damage> {
-        let list = Self::of_checked(payload).ok_or(Damage("a list of values that ends too early"))?;
+    fn parse(payload: &'p [u8]) -> Result<Self, PageDefect> {
+        let list = Self::of_checked(payload).ok_or(PageDefect("a list of values that ends too early"))?;
         if payload[1] != 0 || list.count() == 0 {
-            return Err(Damage("a list of values with an impossible header"));
+            return Err(PageDefect("a list of values with an impossible header"));
         }
         let (mut start, mut previous): (usize, &[u8]) = (0, &[]);
         for slot in 0..list.count() {
             let end = list.end(slot);
-            let value = list.values.get(start..end).ok_or(Damage("a value ends outside its list"))?;
+            let value = list.values.get(start..end).ok_or(PageDefect("a value ends outside its list"))?;
             if value.is_empty() || value.len() > MAX_KEY_BYTES {
-                return Err(Damage("a value of a length that values cannot have"));
+                return Err(PageDefect("a value of invalid length"));
             }
             if previous >= value {
-                return Err(Damage("values out of order"));
+                return Err(PageDefect("values out of order"));
             }
             (start, previous) = (end, value);
         }
         if start != list.values.len() {
-            return Err(Damage("a list of values with bytes behind its end"));
+            return Err(PageDefect("a list of values with trailing bytes"));
         }
         Ok(list)
     }
 
-    /// The list in a payload that [`Values::parse`] has checked; `None` if it is shorter than it says.
+    /// Views a payload that [`Values::parse`] has validated. Returns `None` if it is truncated.
     pub(crate) fn of_checked(payload: &'p [u8]) -> Option<Self> {
-        let count = usize::from(u16::from_le_bytes(payload.get(2..LIST_HEADER_BYTES)?.try_into().expect("2 bytes")));
+        let count = usize::from(u16_at(payload.get(..LIST_HEADER_BYTES)?, 2));
         let (ends, values) = payload[LIST_HEADER_BYTES..].split_at_checked(count * END_BYTES)?;
         Some(Self { ends, values })
     }
 
-    /// How many values there are.
     pub(crate) fn count(&self) -> usize {
         self.ends.len() / END_BYTES
     }
 
     fn end(&self, slot: usize) -> usize {
-        let at = slot * END_BYTES;
-        usize::from(u16::from_le_bytes([self.ends[at], self.ends[at + 1]]))
+        usize::from(u16_at(self.ends, slot * END_BYTES))
     }
 
-    /// A value.
     pub(crate) fn value(&self, slot: usize) -> &'p [u8] {
         let start = slot.checked_sub(1).map_or(0, |before| self.end(before));
         &self.values[start..self.end(slot)]
@@ -131,7 +129,7 @@ impl<'p> List<'p> {
         (0..self.count()).map(move |slot| self.value(slot))
     }
 
-    /// Where a value is, or would be.
+    /// Binary search: the slot of a value, or its insertion point.
     pub(crate) fn find(&self, value: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.count());
         while low < high {
@@ -145,35 +143,35 @@ impl<'p> List<'p> {
         Err(low)
     }
 
-    /// The payload with one value more, before the one in `slot`.
+    /// Encodes the list with `value` inserted at `slot`.
     pub(crate) fn with(self, slot: usize, value: &[u8]) -> Vec<u8> {
         encode_list(self.iter().take(slot).chain([value]).chain(self.iter().skip(slot)))
     }
 
-    /// The payload without a value.
+    /// Encodes the list without the value at `slot`.
     pub(crate) fn without(self, slot: usize) -> Vec<u8> {
         encode_list(self.iter().take(slot).chain(self.iter().skip(slot + 1)))
     }
 }
 
-/// A list as a payload. The values ascend, and there is at least one.
+/// Encodes a non-empty, ascending list.
 pub(crate) fn encode_list<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<u8> {
     let (mut payload, mut joined) = (vec![LIST, 0, 0, 0], Vec::new());
     let mut count: u16 = 0;
     for value in values {
         joined.extend_from_slice(value);
         count += 1;
-        payload.extend_from_slice(&u16::try_from(joined.len()).expect("little more than a cell").to_le_bytes());
+        payload.extend_from_slice(&u16::try_from(joined.len()).expect("at most a cell and one value").to_le_bytes());
     }
-    assert!(count > 0, "a key without values is not there");
+    assert!(count > 0, "a key has at least one value");
     payload[2..4].copy_from_slice(&count.to_le_bytes());
     payload.extend_from_slice(&joined);
     payload
 }
 
-/// A tree of values as a payload.
+/// Encodes a reference to a tree of values.
 pub(crate) fn encode_tree(tree: &TreeState) -> [u8; SUB_TREE_BYTES] {
-    let root = tree.root.expect("a key without values is not there");
+    let root = tree.root.expect("a key has at least one value");
     let mut payload = [0; SUB_TREE_BYTES];
     (payload[0], payload[1]) = (TREE, tree.height);
     payload[4..8].copy_from_slice(&root.0.to_le_bytes());
@@ -184,13 +182,12 @@ pub(crate) fn encode_tree(tree: &TreeState) -> [u8; SUB_TREE_BYTES] {
 
 fn decode_tree(payload: &[u8]) -> Option<TreeState> {
     let payload: &[u8; SUB_TREE_BYTES] = payload.try_into().ok()?;
-    let u64_at = |offset: usize| u64::from_le_bytes(payload[offset..offset + 8].try_into().expect("8 bytes"));
-    let root = u32::from_le_bytes(payload[4..8].try_into().expect("4 bytes"));
+    let root = u32_at(payload, 4);
     let tree = TreeState {
         root: Some(PageNumber(root)),
         height: payload[1],
-        entries: u64_at(8),
-        pages: u64_at(16),
+        entries: u64_at(payload, 8),
+        pages: u64_at(payload, 16),
         ..TreeState::default()
     };
     let sound = root != 0 && (1..=MAX_HEIGHT).contains(&usize::from(tree.height)) && tree.entries > 0 && tree.pages > 0;
@@ -201,7 +198,7 @@ fn decode_tree(payload: &[u8]) -> Option<TreeState> {
 mod tests {
     use super::*;
 
-    fn list(payload: &[u8]) -> Result<Vec<Vec<u8>>, Damage> {
+    fn list(payload: &[u8]) -> Result<Vec<Vec<u8>>, PageDefect> {
         match Values::parse(payload)? {
             Values::List(list) => Ok(list.iter().map(<[u8]>::to_vec).collect()),
             Values::Tree(tree) => panic!("a list, not {tree:?}"),
@@ -236,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_cannot_be_are_refused() {
+    fn invalid_lists_are_rejected() {
         let good = encode_list([&b"a"[..], b"b", b"c"].into_iter());
         assert!(list(&good).is_ok());
         for length in 0..good.len() {
             assert!(Values::parse(&good[..length]).is_err(), "its first {length} bytes");
         }
-        // Reserved byte, counts, an end before the one before it, two values that are one, too many bytes, wrong order.
+        // Reserved byte, wrong counts, descending ends, duplicate values, too many bytes, wrong order.
         for (offset, value) in
             [(1, 1), (2, 0), (2, 2), (2, 4), (3, 1), (4, 0), (4, 2), (6, 1), (8, 9), (10, b'b'), (11, b'a')]
         {
@@ -256,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_finds_gains_and_loses_values() {
+    fn find_insert_and_remove_in_a_list() {
         let payload = encode_list([&b"b"[..], b"d"].into_iter());
         let Ok(Values::List(values)) = Values::parse(&payload) else { panic!("a list") };
         assert_eq!(

@@ -1,30 +1,30 @@
-//! Looking for a value, and counting them.
-//!
-//! Walking over the keys of a tree of either kind.
-//!
-//! Walking over the values of one key, in both directions.
+//! Reading multi-value trees: lookups, and cursors over keys and values.
 
 use std::ops::Range;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::payload::{List, Values};
-use crate::tree::btree::node::{Damage, LeafCell, Payload};
+use crate::tree::btree::node::{CellPayload, LeafCell, PageDefect};
 use crate::tree::btree::search::find;
 use crate::tree::btree::{Cursor, PageRef, PageSource, ReadError, TreeKind, TreeState, damaged};
 
-/// The values of a key, where they stand.
-pub(super) struct Place<'a> {
+/// The payload of a key, in its leaf.
+pub(super) struct PayloadRef<'a> {
     pub(super) leaf: PageNumber,
     pub(super) page: PageRef<'a>,
-    /// Where the payload is in the page.
+    /// The byte range of the payload in the page.
     pub(super) payload: Range<usize>,
 }
 
-impl Place<'_> {
-    /// The values, checked.
+impl PayloadRef<'_> {
+    /// Parses and validates the payload.
     pub(super) fn values<S: PageSource + ?Sized>(&self, source: &S) -> Result<Values<'_>, ReadError> {
         Values::parse(&self.page.bytes()[self.payload.clone()]).map_err(|damage| damaged(source, self.leaf, damage))
+    }
+
+    fn list(&self) -> List<'_> {
+        List::of_checked(&self.page.bytes()[self.payload.clone()]).expect("checked when the cursor was created")
     }
 }
 
@@ -33,26 +33,30 @@ pub(super) fn place_of<'a, S: PageSource + ?Sized>(
     source: &'a S,
     tree: &TreeState,
     key: &[u8],
-) -> Result<Option<Place<'a>>, ReadError> {
-    if tree.kind != TreeKind::Multi {
-        return Err(ReadError::OtherKind(tree.kind));
-    }
+) -> Result<Option<PayloadRef<'a>>, ReadError> {
+    tree.kind.require(TreeKind::Multi)?;
     let found = find(source, tree, key, |place, page, cell| match cell.payload {
-        Payload::Inline(bytes) => {
+        CellPayload::Inline(bytes) => {
             let payload = cell.payload_offset..cell.payload_offset + bytes.len();
-            Ok(Place { leaf: place.page, page: page.clone(), payload })
+            Ok(PayloadRef { leaf: place.page, page: page.clone(), payload })
         }
-        Payload::Overflow(..) => Err(damaged(source, place.page, Damage("an overflow run in a multi-value tree"))),
+        CellPayload::Overflow(..) => {
+            Err(damaged(source, place.page, PageDefect("an overflow run in a multi-value tree")))
+        }
     });
     found?.transpose()
 }
 
-/// An entry of a tree of values has nothing but its key.
-pub(crate) fn check_bare(cell: &LeafCell<'_>) -> Result<(), Damage> {
-    if cell.payload == Payload::Inline(&[]) { Ok(()) } else { Err(Damage("more than a value in a tree of values")) }
+/// Checks that an entry in a tree of values has an empty payload.
+pub(crate) fn check_bare(cell: &LeafCell<'_>) -> Result<(), PageDefect> {
+    if cell.payload == CellPayload::Inline(&[]) {
+        Ok(())
+    } else {
+        Err(PageDefect("more than a value in a tree of values"))
+    }
 }
 
-/// Whether a value stands under a key.
+/// Whether a key has this value.
 pub fn contains<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -71,16 +75,13 @@ pub fn contains<S: PageSource + ?Sized>(
     }
 }
 
-/// How many values stand under a key, by what its cell says.
+/// The number of values of a key, as recorded in its cell.
 pub fn count_values<S: PageSource + ?Sized>(source: &S, tree: &TreeState, key: &[u8]) -> Result<u64, ReadError> {
-    match place_of(source, tree, key)? {
-        Some(place) => Ok(place.values(source)?.count()),
-        None => Ok(0),
-    }
+    place_of(source, tree, key)?.map_or(Ok(0), |place| Ok(place.values(source)?.count()))
 }
 
-/// A place among the keys of a tree. It moves as a [`Cursor`] does, and shows no value itself: in a multi-value tree,
-/// [`Self::values`] walks over those of the current key.
+/// A cursor over the keys of a tree of either kind. It moves like a [`Cursor`]. In a multi-value tree, [`Self::values`]
+/// returns the values of the current key.
 pub struct Keys<'a, S: PageSource + ?Sized> {
     source: &'a S,
     cursor: Cursor<'a, S>,
@@ -88,7 +89,7 @@ pub struct Keys<'a, S: PageSource + ?Sized> {
 }
 
 impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
-    /// The keys of `tree`, standing nowhere.
+    /// Creates an unpositioned cursor.
     #[doc(hidden)]
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState) -> Self {
@@ -96,33 +97,33 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
         Self { source, cursor, kind: tree.kind }
     }
 
-    /// Goes to the first key. `false` if there is none.
+    /// Moves to the first key, and returns whether it exists.
     pub fn first(&mut self) -> Result<bool, ReadError> {
         self.cursor.first()
     }
 
-    /// Goes to the last key. `false` if there is none.
+    /// Moves to the last key, and returns whether it exists.
     pub fn last(&mut self) -> Result<bool, ReadError> {
         self.cursor.last()
     }
 
-    /// Goes to the first key that is `key` or above. `false` if there is none.
+    /// Moves to the first key that is `key` or above, and returns whether it exists.
     pub fn seek(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         self.cursor.seek(key)
     }
 
-    /// Goes to the last key that is `key` or below. `false` if there is none.
+    /// Moves to the last key that is `key` or below, and returns whether it exists.
     pub fn seek_back(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         self.cursor.seek_back(key)
     }
 
-    /// Goes to the next key. `false` if there is none.
-    #[expect(clippy::should_implement_trait, reason = "a cursor is no iterator: what it shows is borrowed from it")]
+    /// Moves to the next key, and returns whether it exists.
+    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
     pub fn next(&mut self) -> Result<bool, ReadError> {
         self.cursor.next()
     }
 
-    /// Goes to the key before. `false` if there is none.
+    /// Moves to the previous key, and returns whether it exists.
     pub fn previous(&mut self) -> Result<bool, ReadError> {
         self.cursor.previous()
     }
@@ -130,16 +131,16 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     /// The current key.
     ///
     /// # Panics
-    /// When it stands at no key.
+    /// If the cursor is not at a key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         self.cursor.key()
     }
 
-    /// The transaction that last changed what stands under the current key.
+    /// The transaction that last changed the current key.
     ///
     /// # Panics
-    /// When it stands at no key.
+    /// If the cursor is not at a key.
     #[must_use]
     pub fn version(&self) -> TxnId {
         self.cursor.version()
@@ -148,179 +149,162 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     /// The values of the current key.
     ///
     /// # Errors
-    /// [`ReadError::OtherKind`] if the tree is a plain one.
+    /// [`ReadError::OtherKind`] if the tree is plain.
     ///
     /// # Panics
-    /// When it stands at no key.
+    /// If the cursor is not at a key.
     pub fn values(&self) -> Result<ValuesCursor<'a, S>, ReadError> {
-        if self.kind != TreeKind::Multi {
-            return Err(ReadError::OtherKind(self.kind));
-        }
+        self.kind.require(TreeKind::Multi)?;
         let (leaf, page, payload) = self.cursor.place_in_leaf()?;
-        ValuesCursor::at(self.source, Place { leaf, page, payload })
+        ValuesCursor::at(self.source, PayloadRef { leaf, page, payload })
     }
 }
 
-/// A place among the values of a key, as its source shows them. As a cursor it is no iterator, since what it shows is
-/// borrowed from it: `while values.next()? { values.value(); }`.
-///
-/// It stands nowhere at first: `next` goes to the first value then, and `previous` to the last. Where it ran off an end, it
-/// comes back to the value at that end when it is turned round. After an error it stands nowhere.
+/// A cursor over the values of one key: `while values.next()? { values.value(); }`. It moves like a [`Cursor`].
 pub struct ValuesCursor<'a, S: PageSource + ?Sized> {
-    over: Over<'a, S>,
+    over: ValueSet<'a, S>,
     count: u64,
 }
 
 #[expect(clippy::large_enum_variant, reason = "reading allocates nothing, and a cursor is not copied")]
-enum Over<'a, S: PageSource + ?Sized> {
-    /// The key is not there.
+enum ValueSet<'a, S: PageSource + ?Sized> {
+    /// The key does not exist.
     Nothing,
-    /// Checked as a whole when the cursor was made.
-    List(Place<'a>, Standing),
+    /// Validated when the cursor was created.
+    List(PayloadRef<'a>, ListPosition),
     Tree(Cursor<'a, S>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Nowhere,
+enum ListPosition {
+    Unpositioned,
     At(usize),
     BeforeFirst,
-    BehindLast,
-}
-
-impl Place<'_> {
-    fn list(&self) -> List<'_> {
-        List::of_checked(&self.page.bytes()[self.payload.clone()]).expect("checked when the cursor was made")
-    }
+    AfterLast,
 }
 
 impl<'a, S: PageSource + ?Sized> ValuesCursor<'a, S> {
     /// The values of a key of a multi-value tree.
     #[doc(hidden)]
     pub fn new(source: &'a S, tree: &TreeState, key: &[u8]) -> Result<Self, ReadError> {
-        match place_of(source, tree, key)? {
-            Some(place) => Self::at(source, place),
-            None => Ok(Self::nothing()),
-        }
+        place_of(source, tree, key)?.map_or_else(|| Ok(Self::nothing()), |place| Self::at(source, place))
     }
 
-    /// Over no values at all.
+    /// A cursor without values.
     #[must_use]
     pub fn nothing() -> Self {
-        Self { over: Over::Nothing, count: 0 }
+        Self { over: ValueSet::Nothing, count: 0 }
     }
 
-    pub(super) fn at(source: &'a S, place: Place<'a>) -> Result<Self, ReadError> {
-        let (count, tree) = match place.values(source)? {
-            Values::List(list) => (list.count() as u64, None),
-            Values::Tree(tree) => (tree.entries, Some(tree)),
-        };
-        let over = match tree {
-            None => Over::List(place, Standing::Nowhere),
-            Some(tree) => Over::Tree(Cursor::new(source, tree)),
+    pub(super) fn at(source: &'a S, place: PayloadRef<'a>) -> Result<Self, ReadError> {
+        let values = place.values(source)?;
+        let count = values.count();
+        let over = match values {
+            Values::List(_) => ValueSet::List(place, ListPosition::Unpositioned),
+            Values::Tree(tree) => ValueSet::Tree(Cursor::new(source, tree)),
         };
         Ok(Self { over, count })
     }
 
-    /// How many values there are.
+    /// The number of values.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Moves within a list as `in_list` says, or within a tree.
+    /// Moves with `in_list` or `in_tree`, depending on how the values are stored.
     fn go(
         &mut self,
-        in_list: impl FnOnce(&List<'_>, Standing) -> Standing,
+        in_list: impl FnOnce(&List<'_>, ListPosition) -> ListPosition,
         in_tree: impl FnOnce(&mut Cursor<'a, S>) -> Result<bool, ReadError>,
     ) -> Result<bool, ReadError> {
         match &mut self.over {
-            Over::Nothing => Ok(false),
-            Over::List(place, standing) => {
-                *standing = in_list(&place.list(), *standing);
-                Ok(matches!(standing, Standing::At(_)))
+            ValueSet::Nothing => Ok(false),
+            ValueSet::List(place, position) => {
+                *position = in_list(&place.list(), *position);
+                Ok(matches!(position, ListPosition::At(_)))
             }
-            Over::Tree(cursor) => {
-                let there = in_tree(cursor)?;
-                if there {
+            ValueSet::Tree(cursor) => {
+                let found = in_tree(cursor)?;
+                if found {
                     cursor.expect_bare()?;
                 }
-                Ok(there)
+                Ok(found)
             }
         }
     }
 
-    /// Goes to the first value. `false` if there is none.
+    /// Moves to the first value, and returns whether it exists.
     pub fn first(&mut self) -> Result<bool, ReadError> {
-        self.go(|_, _| Standing::At(0), Cursor::first)
+        self.go(|_, _| ListPosition::At(0), Cursor::first)
     }
 
-    /// Goes to the last value. `false` if there is none.
+    /// Moves to the last value, and returns whether it exists.
     pub fn last(&mut self) -> Result<bool, ReadError> {
-        self.go(|list, _| Standing::At(list.count() - 1), Cursor::last)
+        self.go(|list, _| ListPosition::At(list.count() - 1), Cursor::last)
     }
 
-    /// Goes to the first value that is `value` or above. `false` if there is none.
+    /// Moves to the first value that is `value` or above, and returns whether it exists.
     pub fn seek(&mut self, value: &[u8]) -> Result<bool, ReadError> {
         let in_list = |list: &List<'_>, _| match list.find(value) {
-            Ok(slot) => Standing::At(slot),
-            Err(slot) if slot < list.count() => Standing::At(slot),
-            Err(_) => Standing::BehindLast,
+            Ok(slot) => ListPosition::At(slot),
+            Err(slot) if slot < list.count() => ListPosition::At(slot),
+            Err(_) => ListPosition::AfterLast,
         };
         self.go(in_list, |cursor| cursor.seek(value))
     }
 
-    /// Goes to the last value that is `value` or below. `false` if there is none.
+    /// Moves to the last value that is `value` or below, and returns whether it exists.
     pub fn seek_back(&mut self, value: &[u8]) -> Result<bool, ReadError> {
         let in_list = |list: &List<'_>, _| match list.find(value) {
-            Ok(slot) => Standing::At(slot),
-            Err(0) => Standing::BeforeFirst,
-            Err(slot) => Standing::At(slot - 1),
+            Ok(slot) => ListPosition::At(slot),
+            Err(0) => ListPosition::BeforeFirst,
+            Err(slot) => ListPosition::At(slot - 1),
         };
         self.go(in_list, |cursor| cursor.seek_back(value))
     }
 
-    /// Goes to the next value. `false` if there is none.
-    #[expect(clippy::should_implement_trait, reason = "a cursor is no iterator: what it shows is borrowed from it")]
+    /// Moves to the next value, and returns whether it exists.
+    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
     pub fn next(&mut self) -> Result<bool, ReadError> {
-        let in_list = |list: &List<'_>, standing| match standing {
-            Standing::Nowhere | Standing::BeforeFirst => Standing::At(0),
-            Standing::At(slot) if slot + 1 < list.count() => Standing::At(slot + 1),
-            Standing::At(_) | Standing::BehindLast => Standing::BehindLast,
+        let in_list = |list: &List<'_>, position| match position {
+            ListPosition::Unpositioned | ListPosition::BeforeFirst => ListPosition::At(0),
+            ListPosition::At(slot) if slot + 1 < list.count() => ListPosition::At(slot + 1),
+            ListPosition::At(_) | ListPosition::AfterLast => ListPosition::AfterLast,
         };
         self.go(in_list, Cursor::next)
     }
 
-    /// Goes to the value before. `false` if there is none.
+    /// Moves to the previous value, and returns whether it exists.
     pub fn previous(&mut self) -> Result<bool, ReadError> {
-        let in_list = |list: &List<'_>, standing| match standing {
-            Standing::Nowhere | Standing::BehindLast => Standing::At(list.count() - 1),
-            Standing::At(slot) if slot > 0 => Standing::At(slot - 1),
-            Standing::At(_) | Standing::BeforeFirst => Standing::BeforeFirst,
+        let in_list = |list: &List<'_>, position| match position {
+            ListPosition::Unpositioned | ListPosition::AfterLast => ListPosition::At(list.count() - 1),
+            ListPosition::At(slot) if slot > 0 => ListPosition::At(slot - 1),
+            ListPosition::At(_) | ListPosition::BeforeFirst => ListPosition::BeforeFirst,
         };
         self.go(in_list, Cursor::previous)
     }
 
-    /// Whether the cursor stands at a value.
+    /// Whether the cursor is at a value.
     #[must_use]
     pub fn is_at_value(&self) -> bool {
         match &self.over {
-            Over::Nothing => false,
-            Over::List(_, standing) => matches!(standing, Standing::At(_)),
-            Over::Tree(cursor) => cursor.is_at_entry(),
+            ValueSet::Nothing => false,
+            ValueSet::List(_, position) => matches!(position, ListPosition::At(_)),
+            ValueSet::Tree(cursor) => cursor.is_at_entry(),
         }
     }
 
     /// The current value.
     ///
     /// # Panics
-    /// When the cursor stands at no value.
+    /// If the cursor is not at a value.
     #[must_use]
     pub fn value(&self) -> &[u8] {
         match &self.over {
-            Over::List(place, Standing::At(slot)) => place.list().value(*slot),
-            Over::Tree(cursor) => cursor.key(),
-            _ => panic!("the cursor stands at no value"),
+            ValueSet::List(place, ListPosition::At(slot)) => place.list().value(*slot),
+            ValueSet::Tree(cursor) => cursor.key(),
+            _ => panic!("the cursor is not at a value"),
         }
     }
 }
