@@ -1,14 +1,14 @@
-//! A store of named counters: any number of threads count, and nothing that was counted is lost.
+//! Named counters that many threads increment without losing an update.
 //!
 //!     cargo run -p calamus-engine --example counters [DIRECTORY]
 //!
-//! Adding is reading and writing in one transaction. Transactions run one after the other, so none misses what another
-//! one adds; those of several threads share a sync.
+//! An increment reads and writes in one transaction. Transactions run one after the other, and concurrent transactions
+//! share a sync. The closure returns an error of the application to roll back.
 
 use std::error::Error;
 use std::path::Path;
 
-use calamus_engine::{BatchError, Database, OpenError, ReadError, WriteError};
+use calamus_engine::{Database, ReadError, WriteError};
 
 const TREE: &str = "counters";
 
@@ -20,49 +20,43 @@ struct Counters {
 /// Why a counter was not changed.
 #[derive(Debug, thiserror::Error)]
 enum AddError {
-    /// It is what it was.
     #[error("a counter goes from 0 to {}", u64::MAX)]
     OutOfRange,
-    /// It was not written, or it is not known whether it was.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The commit failed, or its outcome is unknown.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl Counters {
-    fn open(directory: &Path) -> Result<Self, OpenError> {
-        Ok(Self { database: Database::open(directory)? })
+    fn open(directory: &Path) -> Result<Self, Box<dyn Error>> {
+        let database = Database::open(directory)?;
+        database.transact(|txn| txn.create_tree(TREE))?;
+        Ok(Self { database })
     }
 
-    /// Adds to a counter, which begins at 0, and returns what it is then, durably.
+    /// Durably adds to a counter, which starts at 0, and returns the new value.
     fn add(&self, name: &str, change: i64) -> Result<u64, AddError> {
-        let mut sum = None;
-        let written = self.database.write(|txn| {
-            txn.create_tree(TREE)?;
-            let before = match txn.get(TREE, name.as_bytes())? {
+        let committed = self.database.transact(|txn| {
+            let before = match txn.tree(TREE)?.get(name)? {
                 Some(entry) => decode(&entry.value.to_vec()?),
                 None => 0,
             };
-            sum = before.checked_add_signed(change);
-            match sum {
-                Some(sum) => txn.put(TREE, name.as_bytes(), &sum.to_be_bytes()).map(drop),
-                // Nothing changes, so nothing is written.
-                None => Ok::<(), BatchError>(()),
-            }
+            let sum = before.checked_add_signed(change).ok_or(AddError::OutOfRange)?;
+            txn.put(TREE, name, sum.to_be_bytes())?;
+            Ok(sum)
         });
-        written?;
-        sum.ok_or(AddError::OutOfRange)
+        committed.map(|committed| committed.value)
     }
 
-    /// All counters of a prefix, by name.
-    fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, ReadError> {
-        let snapshot = self.database.read();
+    /// The counters whose names start with `prefix`, sorted by name.
+    fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, Box<dyn Error>> {
+        let snapshot = self.database.snapshot();
         let mut found = Vec::new();
-        let Some(mut cursor) = snapshot.cursor(TREE)? else { return Ok(found) };
-        let mut there = cursor.seek(prefix.as_bytes())?;
-        while there && cursor.key().starts_with(prefix.as_bytes()) {
-            let name = String::from_utf8_lossy(cursor.key()).into_owned();
-            found.push((name, decode(&cursor.value().to_vec()?)));
-            there = cursor.next()?;
+        for entry in snapshot.tree(TREE)?.prefix(prefix)? {
+            let entry = entry?;
+            found.push((String::from_utf8_lossy(entry.key()).into_owned(), decode(&entry.value().to_vec()?)));
         }
         Ok(found)
     }

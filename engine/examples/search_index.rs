@@ -1,4 +1,4 @@
-//! An inverted index: texts, found by their words, the best ones first.
+//! An inverted index with ranked search.
 //!
 //!     cargo run -p calamus-engine --example search_index [NEW DIRECTORY]
 //!
@@ -8,17 +8,18 @@
 //! totals     "texts", "words" -> how many there are
 //! ```
 //!
-//! `postings` is a multi-value tree. What stands under a word is sorted by document, and counted, so a search reads the
-//! values of each of its words, and knows how rare a word is without a look at them. A word that few texts have takes a few
-//! bytes in a page with others; one that all have becomes a tree of its own. A text is put, replaced or removed in one
-//! transaction with all that it changes of the other trees. Ranks are by BM25 (Robertson, Walker, Jones, Hancock-Beaulieu,
-//! Gatford: Okapi at TREC-3, 1994).
+//! `postings` is a multi-value tree. The postings of a word are sorted by document and counted, so a search knows how
+//! rare a word is without reading them. A rare word takes a few bytes of a shared page, and a common word gets its own
+//! tree. One transaction updates a text and all its index entries. Ranking uses BM25 (Robertson, Walker, Jones,
+//! Hancock-Beaulieu, Gatford: Okapi at TREC-3, 1994).
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 
-use calamus_engine::{Batch, BatchError, Database, OpenError, ReadError, ReadTxn, WriteError};
+use calamus_engine::{Database, Entry, ReadError, Txn, WriteError};
+
+type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 const TREES: [&str; 3] = [TEXTS, POSTINGS, TOTALS];
 const TEXTS: &str = "texts";
@@ -37,7 +38,7 @@ struct Hit {
     score: f64,
 }
 
-/// The words of a text, in lower case, and how often each is in it.
+/// The lower-case words of a text, with their frequencies.
 fn words(text: &str) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
     for word in text.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty()) {
@@ -46,8 +47,8 @@ fn words(text: &str) -> BTreeMap<String, u64> {
     found
 }
 
-/// That a word is in a text: the document first, so that postings are sorted by it. The numbers behind it are what the
-/// rank needs.
+/// The occurrence of a word in a text. The document is encoded first, so that postings sort by it. Ranking uses the
+/// other fields.
 #[derive(Clone, Copy)]
 struct Posting {
     document: u64,
@@ -83,80 +84,81 @@ fn number(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes.try_into().expect("a number has 8 bytes"))
 }
 
-/// Adds to a number in a tree; one that comes to 0 goes.
-fn add(txn: &mut Batch, tree: &str, key: &str, change: i64) -> Result<(), BatchError> {
-    let before = match txn.get(tree, key.as_bytes())? {
-        Some(entry) => number(&entry.value.to_vec()?),
-        None => 0,
-    };
-    match before.checked_add_signed(change).expect("what is taken away was there") {
-        0 => txn.delete(tree, key.as_bytes()).map(drop),
-        after => txn.put(tree, key.as_bytes(), &after.to_le_bytes()).map(drop),
+/// Adds to one of the totals. A total of 0 is deleted.
+fn add_to_total(txn: &mut Txn<'_>, name: &str, change: i64) -> Result<(), WriteError> {
+    let before = number_or_zero(txn.tree(TOTALS)?.get(name)?)?;
+    match before.checked_add_signed(change).expect("a total is never negative") {
+        0 => txn.delete(TOTALS, name).map(drop),
+        after => txn.put(TOTALS, name, after.to_le_bytes()).map(drop),
     }
 }
 
 impl Index {
-    fn open(directory: &Path) -> Result<Self, OpenError> {
-        Ok(Self { database: Database::open(directory)? })
-    }
-
-    /// Puts a text, in place of the one that the document had.
-    fn put(&self, document: u64, text: &str) -> Result<(), WriteError> {
-        let written = self.database.write(|txn| {
+    fn open(directory: &Path) -> Result<Self> {
+        let database = Database::open(directory)?;
+        database.transact(|txn| {
             txn.create_tree(TEXTS)?;
             txn.create_tree(TOTALS)?;
-            txn.create_multi_tree(POSTINGS)?;
-            Self::take_out(txn, document)?;
-            txn.put(TEXTS, &document.to_be_bytes(), text.as_bytes())?;
+            txn.create_multi_tree(POSTINGS)
+        })?;
+        Ok(Self { database })
+    }
+
+    /// Inserts or replaces the text of a document.
+    fn put(&self, document: u64, text: &str) -> Result<(), WriteError> {
+        let written = self.database.transact(|txn| {
+            Self::unindex(txn, document)?;
+            txn.put(TEXTS, document.to_be_bytes(), text)?;
             let mut length = 0;
             for (word, posting) in postings(document, text) {
-                txn.add(POSTINGS, word.as_bytes(), &posting.encode())?;
+                txn.add(POSTINGS, word, posting.encode())?;
                 length = posting.length;
             }
-            add(txn, TOTALS, "texts", 1)?;
-            add(txn, TOTALS, "words", length as i64)
+            add_to_total(txn, "texts", 1)?;
+            add_to_total(txn, "words", length as i64)
         });
         written.map(drop)
     }
 
-    /// Removes a document. One that is not there is fine.
+    /// Removes a document, if it exists.
     fn remove(&self, document: u64) -> Result<(), WriteError> {
-        self.database.write(|txn| Self::take_out(txn, document)).map(drop)
+        self.database.transact(|txn| Self::unindex(txn, document)).map(drop)
     }
 
-    fn take_out(txn: &mut Batch, document: u64) -> Result<(), BatchError> {
-        let Some(text) = txn.get(TEXTS, &document.to_be_bytes())? else { return Ok(()) };
+    fn unindex(txn: &mut Txn<'_>, document: u64) -> Result<(), WriteError> {
+        let Some(text) = txn.tree(TEXTS)?.get(document.to_be_bytes())? else { return Ok(()) };
         let text = text.value.to_vec()?;
         let mut length = 0;
         for (word, posting) in postings(document, &String::from_utf8_lossy(&text)) {
-            txn.remove_value(POSTINGS, word.as_bytes(), &posting.encode())?;
+            txn.remove_value(POSTINGS, word, posting.encode())?;
             length = posting.length;
         }
-        txn.delete(TEXTS, &document.to_be_bytes())?;
-        add(txn, TOTALS, "texts", -1)?;
-        add(txn, TOTALS, "words", -(length as i64))
+        txn.delete(TEXTS, document.to_be_bytes())?;
+        add_to_total(txn, "texts", -1)?;
+        add_to_total(txn, "words", -(length as i64))
     }
 
-    fn text(&self, document: u64) -> Result<Option<String>, ReadError> {
-        let snapshot = self.database.read();
-        let Some(entry) = snapshot.get(TEXTS, &document.to_be_bytes())? else { return Ok(None) };
+    fn text(&self, document: u64) -> Result<Option<String>> {
+        let snapshot = self.database.snapshot();
+        let Some(entry) = snapshot.tree(TEXTS)?.get(document.to_be_bytes())? else { return Ok(None) };
         Ok(Some(String::from_utf8_lossy(&entry.value.to_vec()?).into_owned()))
     }
 
-    /// The best texts for a query, the best one first. All of it is read from one snapshot.
-    fn search(&self, query: &str, limit: usize) -> Result<Vec<Hit>, ReadError> {
-        let snapshot = self.database.read();
-        let total = |name: &str| look_up(&snapshot, TOTALS, name);
+    /// The best matches for a query, in descending order of score. Reads from a single snapshot.
+    fn search(&self, query: &str, limit: usize) -> Result<Vec<Hit>> {
+        let snapshot = self.database.snapshot();
+        let totals = snapshot.tree(TOTALS)?;
+        let total = |name: &str| number_or_zero(totals.get(name)?);
         let (texts, all_words): (f64, f64) = (total("texts")? as f64, total("words")? as f64);
         let mut scores: BTreeMap<u64, f64> = BTreeMap::new();
         for word in words(query).keys() {
-            let mut postings = snapshot.values(POSTINGS, word.as_bytes())?;
+            let mut postings = snapshot.tree(POSTINGS)?.values(word)?;
             let holders = postings.count() as f64;
             let rarity = (1.0_f64 + (texts - holders + 0.5) / (holders + 0.5)).ln();
             while postings.next()? {
                 let Posting { document, count, length } = Posting::decode(postings.value());
                 let (count, length) = (count as f64, length as f64);
-                // How fast a word's weight is used up by being repeated, and how much a text's length counts.
+                // The BM25 parameters k1 and b.
                 const SATURATION: f64 = 1.2;
                 const LENGTH: f64 = 0.75;
                 let norm = 1.0 - LENGTH + LENGTH * length * texts / all_words;
@@ -170,24 +172,21 @@ impl Index {
         Ok(hits)
     }
 
-    /// How many keys and pages a tree has, without a walk over it.
+    /// The number of keys and pages of a tree. Needs no scan.
     fn size(&self, tree: &str) -> Result<(u64, u64), ReadError> {
-        Ok(self.database.read().tree_info(tree)?.map_or((0, 0), |tree| (tree.entries, tree.pages)))
+        Ok(self.database.snapshot().tree_info(tree)?.map_or((0, 0), |tree| (tree.entries, tree.pages)))
     }
 }
 
-fn look_up(snapshot: &ReadTxn, tree: &str, key: &str) -> Result<u64, ReadError> {
-    match snapshot.get(tree, key.as_bytes())? {
-        Some(entry) => Ok(number(&entry.value.to_vec()?)),
-        None => Ok(0),
-    }
+fn number_or_zero(entry: Option<Entry<'_>>) -> Result<u64, ReadError> {
+    entry.map_or(Ok(0), |entry| Ok(number(&entry.value.to_vec()?)))
 }
 
 const BIRDS: [(u64, &str); 5] = [
-    (1, "The heron is a grey bird. A heron stands in the water and waits."),
+    (1, "The heron is a grey bird. A heron wades in the water and waits."),
     (2, "The swift sleeps on the wing."),
     (3, "A kingfisher dives into the water for fish."),
-    (4, "The bittern is a heron of the reeds, heard and rarely seen."),
+    (4, "The bittern is a heron of the reeds, shy and rarely seen."),
     (5, "Gulls follow the plough."),
 ];
 
@@ -195,7 +194,7 @@ fn documents(hits: &[Hit]) -> Vec<u64> {
     hits.iter().map(|hit| hit.document).collect()
 }
 
-fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
+fn run(directory: &Path) -> Result<()> {
     let index = Index::open(directory)?;
     for (document, text) in BIRDS {
         index.put(document, text)?;
@@ -213,7 +212,7 @@ fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
     assert!(documents(&index.search("plough", 10)?).is_empty(), "the old text is not found any more");
     assert!(documents(&index.search("heron", 10)?).contains(&5));
 
-    // A word that every text has takes pages of its own, until it is rare again.
+    // A common word gets its own pages, and releases them when it becomes rare.
     let common = 100..500;
     for document in common.clone() {
         index.put(document, &format!("Feather number {document}"))?;
@@ -239,7 +238,7 @@ fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> Result<()> {
     match std::env::args_os().nth(1) {
         Some(directory) => run(directory.as_ref()),
         None => run(tempfile::tempdir()?.path()),

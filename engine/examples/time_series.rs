@@ -1,18 +1,20 @@
-//! A time series: measurements by sensor and time, read by range, with sums of each hour and day kept beside them.
+//! A time series: measurements by sensor and time, with hourly and daily rollups.
 //!
 //!     cargo run -p calamus-engine --example time_series [NEW DIRECTORY]
 //!
-//! Keys are the sensor's name, a zero byte and the time in big endian, so that a sensor's measurements stand together and in
-//! order of time. A measurement and the rollups that it changes are one transaction: they never disagree.
+//! A key is the sensor's name, a zero byte and the big-endian time, so a sensor's measurements are contiguous and in
+//! time order. One transaction writes a measurement and its rollups, so they always agree.
 
 use std::error::Error;
 use std::ops::Range;
 use std::path::Path;
 
-use calamus_engine::{Batch, BatchError, Database, OpenError, ReadError, WriteError};
+use calamus_engine::{Database, Txn, WriteError};
+
+type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 const RAW: &str = "raw";
-/// The trees of rollups, and how many seconds each of their entries stands for.
+/// The rollup trees, and the number of seconds that each of their entries covers.
 const ROLLUPS: [(&str, u64); 2] = [("by hour", 3_600), ("by day", 86_400)];
 
 /// Measurements in a directory.
@@ -20,14 +22,14 @@ struct Series {
     database: Database,
 }
 
-/// A measurement: seconds, and what was measured.
+/// A measurement and its time in seconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Sample {
     time: u64,
     value: f64,
 }
 
-/// What is kept of many measurements.
+/// The aggregate of many measurements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Rollup {
     count: u64,
@@ -78,88 +80,80 @@ fn time_of(key: &[u8]) -> u64 {
 }
 
 impl Series {
-    fn open(directory: &Path) -> Result<Self, OpenError> {
-        Ok(Self { database: Database::open(directory)? })
-    }
-
-    /// Stores measurements of a sensor and what they change of the rollups: all of it or nothing.
-    fn record(&self, sensor: &str, samples: &[Sample]) -> Result<(), WriteError> {
-        let written = self.database.write(|txn| {
-            txn.create_tree(RAW)?;
+    fn open(directory: &Path) -> Result<Self> {
+        let database = Database::open(directory)?;
+        database.transact(|txn| {
             for (tree, _) in ROLLUPS {
                 txn.create_tree(tree)?;
             }
-            samples.iter().try_for_each(|sample| Self::record_one(txn, sensor, *sample))
-        });
-        written.map(drop)
+            txn.create_tree(RAW)
+        })?;
+        Ok(Self { database })
     }
 
-    fn record_one(txn: &mut Batch, sensor: &str, sample: Sample) -> Result<(), BatchError> {
-        txn.put(RAW, &key(sensor, sample.time), &sample.value.to_le_bytes())?;
+    /// Stores measurements and updates their rollups, atomically.
+    fn record(&self, sensor: &str, samples: &[Sample]) -> Result<(), WriteError> {
+        self.database.transact(|txn| samples.iter().try_for_each(|sample| Self::record_one(txn, sensor, *sample)))?;
+        Ok(())
+    }
+
+    fn record_one(txn: &mut Txn<'_>, sensor: &str, sample: Sample) -> Result<(), WriteError> {
+        txn.put(RAW, key(sensor, sample.time), sample.value.to_le_bytes())?;
         for (tree, seconds) in ROLLUPS {
             let key = key(sensor, sample.time / seconds * seconds);
-            let mut rollup = match txn.get(tree, &key)? {
+            let mut rollup = match txn.tree(tree)?.get(&key)? {
                 Some(entry) => Rollup::decode(&entry.value.to_vec()?),
                 None => Rollup::EMPTY,
             };
             rollup.add(sample.value);
-            txn.put(tree, &key, &rollup.encode())?;
+            txn.put(tree, &key, rollup.encode())?;
         }
         Ok(())
     }
 
-    /// What a tree has of a sensor in a range of time, in order.
+    /// The entries of a sensor in a time range, in order.
     fn range<T>(
         &self,
         tree: &str,
         sensor: &str,
         times: Range<u64>,
         decode: impl Fn(u64, &[u8]) -> T,
-    ) -> Result<Vec<T>, ReadError> {
-        let snapshot = self.database.read();
+    ) -> Result<Vec<T>> {
+        let snapshot = self.database.snapshot();
         let mut found = Vec::new();
-        let Some(mut cursor) = snapshot.cursor(tree)? else { return Ok(found) };
-        let end = key(sensor, times.end);
-        let mut there = cursor.seek(&key(sensor, times.start))?;
-        while there && cursor.key() < end.as_slice() {
-            let value = cursor.value();
-            // Small values stand in the page, and are read where they stand.
-            let bytes = value.as_slice().expect("a value of a few bytes stands in a leaf");
-            found.push(decode(time_of(cursor.key()), bytes));
-            there = cursor.next()?;
+        for entry in snapshot.tree(tree)?.range(key(sensor, times.start)..key(sensor, times.end))? {
+            let entry = entry?;
+            // Short values are read in place.
+            found.push(decode(time_of(entry.key()), entry.value().as_slice().expect("a short value is inline")));
         }
         Ok(found)
     }
 
-    fn samples(&self, sensor: &str, times: Range<u64>) -> Result<Vec<Sample>, ReadError> {
+    fn samples(&self, sensor: &str, times: Range<u64>) -> Result<Vec<Sample>> {
         self.range(RAW, sensor, times, |time, bytes| Sample {
             time,
             value: f64::from_le_bytes(bytes.try_into().expect("a measurement has 8 bytes")),
         })
     }
 
-    fn rollups(&self, tree: &str, sensor: &str, times: Range<u64>) -> Result<Vec<(u64, Rollup)>, ReadError> {
+    fn rollups(&self, tree: &str, sensor: &str, times: Range<u64>) -> Result<Vec<(u64, Rollup)>> {
         self.range(tree, sensor, times, |time, bytes| (time, Rollup::decode(bytes)))
     }
 
     /// The newest measurement of a sensor.
-    fn last(&self, sensor: &str) -> Result<Option<Sample>, ReadError> {
-        let snapshot = self.database.read();
-        let Some(mut cursor) = snapshot.cursor(RAW)? else { return Ok(None) };
-        if !cursor.seek_back(&key(sensor, u64::MAX))? || !cursor.key().starts_with(&key(sensor, 0)[..=sensor.len()]) {
-            return Ok(None);
-        }
-        let value = cursor.value().to_vec()?;
+    fn last(&self, sensor: &str) -> Result<Option<Sample>> {
+        let snapshot = self.database.snapshot();
+        let mut samples = snapshot.tree(RAW)?.range(key(sensor, 0)..=key(sensor, u64::MAX))?;
+        let Some(entry) = samples.next_back().transpose()? else { return Ok(None) };
+        let value = entry.value().to_vec()?;
         let value = f64::from_le_bytes(value.try_into().expect("a measurement has 8 bytes"));
-        Ok(Some(Sample { time: time_of(cursor.key()), value }))
+        Ok(Some(Sample { time: time_of(entry.key()), value }))
     }
 
-    /// Forgets the measurements of a sensor before a time. The rollups stay.
+    /// Deletes the measurements of a sensor before `time`. The rollups stay.
     fn forget_before(&self, sensor: &str, time: u64) -> Result<(), WriteError> {
-        use std::ops::Bound::{Excluded, Included};
-        let (start, end) = (key(sensor, 0), key(sensor, time));
-        let written = self.database.write(|txn| txn.delete_range(RAW, Included(&start), Excluded(&end)).map(drop));
-        written.map(drop)
+        self.database.transact(|txn| txn.delete_range(RAW, key(sensor, 0)..key(sensor, time)))?;
+        Ok(())
     }
 }
 
@@ -169,7 +163,7 @@ fn temperature(time: u64) -> f64 {
     15.0 - 8.0 * (hour / 24.0 * std::f64::consts::TAU).cos()
 }
 
-fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
+fn run(directory: &Path) -> Result<()> {
     const MINUTES: u64 = 2 * 24 * 60;
     let series = Series::open(directory)?;
     let samples: Vec<Sample> =
@@ -197,12 +191,12 @@ fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
     drop(series);
     let series = Series::open(directory)?;
     assert_eq!(series.samples("roof", 0..u64::MAX)?.first().map(|sample| sample.time), Some(86_400));
-    assert_eq!(series.rollups("by day", "roof", 0..u64::MAX)?.len(), 2, "rollups outlive what they were made of");
-    assert_eq!(series.samples("cellar", 0..u64::MAX)?.len() as u64, MINUTES, "another sensor keeps all of it");
+    assert_eq!(series.rollups("by day", "roof", 0..u64::MAX)?.len(), 2, "rollups outlive their measurements");
+    assert_eq!(series.samples("cellar", 0..u64::MAX)?.len() as u64, MINUTES, "other sensors are unaffected");
     Ok(())
 }
 
-fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> Result<()> {
     match std::env::args_os().nth(1) {
         Some(directory) => run(directory.as_ref()),
         None => run(tempfile::tempdir()?.path()),

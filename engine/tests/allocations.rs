@@ -1,36 +1,36 @@
-//! Reads allocate nothing: neither a warm get, nor a scan, nor to open a read transaction and to drop it.
+//! Reads do not allocate: warm gets, scans, and opening and dropping a reader.
 
-#![allow(unsafe_code, reason = "an allocator that counts is one")]
+#![allow(unsafe_code, reason = "a global allocator is unsafe to implement")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use calamus_engine::{Database, ReadTxn};
 
-/// The system's allocator, and how often each thread asked it.
+/// The system allocator, with a count of allocations per thread.
 struct Counting;
 
 thread_local! {
     static COUNT: Cell<u64> = const { Cell::new(0) };
 }
 
-// SAFETY: every call goes to the system's allocator as it came, and what that returns is returned. Counting allocates
-// nothing: the counter is initialised where it is declared, and has no destructor.
+// SAFETY: every call is forwarded unchanged to the system allocator. Counting does not allocate, because the counter
+// has a constant initialiser and no destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         COUNT.with(|count| count.set(count.get() + 1));
-        // SAFETY: the caller keeps to the contract of `alloc`, which is this one's.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller has `pointer` from `alloc` or `realloc` above, so from the system's, with this layout.
+        // SAFETY: `pointer` came from the system allocator, with this layout.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         COUNT.with(|count| count.set(count.get() + 1));
-        // SAFETY: as for `dealloc`; the caller keeps to the contract of `realloc`, which is this one's.
+        // SAFETY: as for `dealloc`, and the caller upholds the contract of `realloc`.
         unsafe { System.realloc(pointer, layout, new_size) }
     }
 }
@@ -47,7 +47,7 @@ fn allocations(work: impl FnOnce()) -> u64 {
 
 const KEYS: u32 = 5_000;
 
-/// Values of a few bytes, and now and then one of several pages.
+/// Mostly short values, and a few of several pages.
 fn fill(database: &Database) {
     let put = |txn: &mut calamus_engine::Batch, key: u32| {
         let length = if key.is_multiple_of(500) { 50_000 } else { 100 };
@@ -81,12 +81,15 @@ fn scan(snapshot: &ReadTxn) -> usize {
 
 fn nothing_is_allocated(database: &Database, what: &str) {
     let snapshot = database.read();
-    // Once, to touch every page, and so that this thread has had a reader.
+    // Warm up: touch every page, and register this thread as a reader.
     let expected = (get_all(&snapshot), scan(&snapshot));
     let mut found = (0, 0);
     assert_eq!(allocations(|| found.0 = get_all(&snapshot)), 0, "{what}: gets");
     assert_eq!(allocations(|| found.1 = scan(&snapshot)), 0, "{what}: scan");
     assert_eq!(found, expected);
+    let view = database.snapshot();
+    let iterate = || assert_eq!(view.tree("t").unwrap().iter().unwrap().count(), KEYS as usize);
+    assert_eq!(allocations(iterate), 0, "{what}: iterator");
     drop(database.read());
     let open = || (0..1_000).for_each(|_| drop(database.read()));
     assert_eq!(allocations(open), 0, "{what}: opening and dropping a reader");
