@@ -11,7 +11,7 @@ pub mod seed;
 pub use calamus_disk::FailPoints;
 #[doc(inline)]
 pub use {
-    crate::engine::recovery::Damage as DirectoryDamage,
+    crate::engine::recovery::DirectoryDamage,
     crate::engine::scrub::{RepairError, ScrubReport, ScrubStatus},
     crate::engine::{CheckpointReport, Engine, EngineStatus, LogState, RecoveryReport, Vote},
     crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},

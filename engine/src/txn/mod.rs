@@ -35,8 +35,6 @@ mod write_cursor_test;
 
 #[doc(hidden)]
 pub use crate::store::{ops, record};
-#[allow(unused_imports)]
-pub(crate) use crate::tree::alloc::Compaction;
 pub use batch::{Batch, PAGES_PER_RECORD, Savepoint};
 pub use error::BatchError;
 pub use in_place::{Reserved, WriteCursor};
