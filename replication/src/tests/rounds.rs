@@ -46,9 +46,12 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     let runtime = Runtime::new().expect("threads");
     let (node, [first, second]) = leader_of_scripted(root.path(), NodeConfig::default(), &runtime);
     let core = node.node().core();
+    let before = node.engine().log_state().last;
+    // One peer is enough to lead. Holding the other before it has caught up would stall its replication.
+    let caught_up = |id| core.progress(id).matched == before.map(|last| last.index);
+    retry("both peers have caught up", || (caught_up(102) && caught_up(103)).then_some(()));
     first.hold();
     second.hold();
-    let before = node.engine().log_state().last;
     let client = node.node().clone();
     drop(node.spawn(async move { client.txn(txn(vec![put("t", "k", "v")])).await }));
     let last = retry("it is in the log", || node.engine().log_state().last.filter(|last| Some(*last) != before));
