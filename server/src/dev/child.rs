@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind};
 
 use super::layout::{DevNode, Layout};
 use crate::failure::Failure;
-use crate::signals::take;
+use crate::process::signals::take;
 
 /// A child must not inherit these variables, because they would conflict with its flags.
 const FLAG_VARIABLES: [&str; 6] =

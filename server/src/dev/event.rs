@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::layout::{DEFAULT_FIRST_PORT, Layout, program, shell_path, short};
 use super::monitor::{Monitor, NodeView};
 use crate::cli::table;
-use crate::output;
+use crate::process::output;
 
 /// An event in the cluster. The names of variants and fields are the JSON format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

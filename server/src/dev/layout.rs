@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::DevOptions;
 use crate::failure::Failure;
 use crate::serve::PID_FILE;
-use crate::small_file;
+use crate::startup::small_file;
 
 /// The preferred port of a new cluster's first node.
 pub const DEFAULT_FIRST_PORT: u16 = 7001;
@@ -133,7 +133,7 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
 fn check(nodes: &[DevNode]) -> Result<(), String> {
     for node in nodes {
         crate::config::node_name(&node.name)?;
-        node.address.parse::<crate::endpoint::Endpoint>()?;
+        node.address.parse::<crate::config::Endpoint>()?;
     }
     Ok(())
 }

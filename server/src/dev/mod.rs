@@ -28,8 +28,8 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind};
 
 use crate::failure::Failure;
-use crate::signals::{Harmless, take};
-use crate::{output, parent};
+use crate::process::signals::{Harmless, take};
+use crate::process::{output, parent};
 use child::Children;
 use event::{Event, Printer};
 use monitor::Monitor;

@@ -17,8 +17,9 @@ use super::event::{Event, Printer};
 use super::layout::Layout;
 use super::monitor::{Monitor, NodeProbe};
 use crate::failure::Failure;
+use crate::peer;
 use crate::serve::PID_FILE;
-use crate::{peer, small_file};
+use crate::startup::small_file;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the nodes may take to reach the same state.
