@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use calamus_engine::env::RealDisk;
+use calamus_disk::RealDisk;
 use calamus_engine::{Database, EngineOptions};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;

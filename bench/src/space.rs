@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use calamus_engine::alloc::{Allocator, BitmapPages, PAGES_PER_GROUP, bitmap_page_of};
-use calamus_engine::btree::{PageRef, PageSource, ReadError};
-use calamus_engine::env::RealDisk;
-use calamus_engine::error::StorageError;
-use calamus_engine::ids::PageNumber;
-use calamus_engine::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
+use calamus_disk::RealDisk;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::PageNumber;
+use calamus_engine::tree::alloc::{Allocator, BitmapPages, PAGES_PER_GROUP, bitmap_page_of};
+use calamus_engine::tree::btree::{PageRef, PageSource, ReadError};
+use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 use calamus_engine::{Database, EngineOptions};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};

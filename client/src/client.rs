@@ -124,7 +124,7 @@ impl Client {
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Client, ConnectError> {
-        Client::connect_and_tell(endpoints, options, Waiting::log).await
+        Client::connect_and_report(endpoints, options, Waiting::log).await
     }
 
     /// Like [`Client::connect`], but reports why calls wait to a callback instead of the log. The client invokes
@@ -135,7 +135,7 @@ impl Client {
     ///
     /// # Panics
     /// As [`Client::connect`].
-    pub async fn connect_and_tell<E: Into<String>>(
+    pub async fn connect_and_report<E: Into<String>>(
         endpoints: impl IntoIterator<Item = E>,
         mut options: Options,
         waiting: impl Fn(&Waiting) + Send + Sync + 'static,

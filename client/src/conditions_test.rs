@@ -142,7 +142,7 @@ async fn a_client_says_within_3_s_that_no_node_answers_and_why() {
     fakes[0].end();
     let (reports, report) = recorder();
     let options = Options { deadline: Duration::from_millis(2500), ..options() };
-    let error = Client::connect_and_tell([address.clone()], options, report).await.unwrap_err().to_string();
+    let error = Client::connect_and_report([address.clone()], options, report).await.unwrap_err().to_string();
     let reports = reports.lock().unwrap().clone();
     let [(after, waiting)] = &reports[..] else { panic!("expected one report: {reports:?}") };
     assert!(*after < Duration::from_secs(3) && waiting.reason == WaitingReason::Unreachable, "{reports:?}");
@@ -161,7 +161,7 @@ async fn a_change_that_waits_for_a_quorum_names_the_nodes_that_are_missing() {
         script.members[2].unreachable = true;
     }
     let (reports, report) = recorder();
-    let client = Client::connect_and_tell([fakes[0].address.clone()], options(), report).await.unwrap();
+    let client = Client::connect_and_report([fakes[0].address.clone()], options(), report).await.unwrap();
     fakes[0].answer([Answer::Hang]);
     let error = client.txn(Txn::new().put("t", "k", "v").deadline(Duration::from_millis(2200))).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);

@@ -8,7 +8,7 @@
 //! - A slow read is also sent to a second node. Writes go to one node at a time.
 //! - A client stays bound to one cluster, even if another cluster takes over its addresses.
 //! - Every call ends within its deadline ([`Options::deadline`], [`Txn::deadline`]). If a call has to wait for the cluster,
-//!   the client logs the reason within 3 s, and adds it to the final error. [`Client::connect_and_tell`] takes a callback.
+//!   the client logs the reason within 3 s, and adds it to the final error. [`Client::connect_and_report`] takes a callback.
 
 // Modules, from the API down to the network:
 //

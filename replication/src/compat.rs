@@ -48,9 +48,6 @@ pub mod network {
     pub use crate::node::{service, service as frames};
     pub use crate::raft::{client, peers};
     pub use crate::{options as reach, types as convert};
-    pub mod names {
-        pub use crate::raft::addresses::resolve_all as places_behind;
-    }
 }
 #[doc(hidden)]
 pub mod replica;

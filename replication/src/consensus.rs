@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use calamus_engine::SpaceLevel;
-use calamus_engine::ids::{LogId, RaftId, Term};
-use calamus_engine::journal::frame::Payload;
+use calamus_disk::ids::{LogId, RaftId, Term};
+use calamus_engine::journal::Payload;
+use calamus_engine::replica::SpaceLevel;
 use futures::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
 use calamus_proto::v1::ErrorDetail;
 use calamus_proto::v1::error_detail::OutcomeClass;
 

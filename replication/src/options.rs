@@ -39,8 +39,6 @@ pub struct NodeConfig {
     pub fast_failover: bool,
     /// How long a read waits for its quorum round and for its read index to be applied.
     pub read_patience: Duration,
-    /// Prefer [`Reach::with_members_at`].
-    pub members_at: Vec<String>,
     /// Addresses that override or supplement the membership.
     pub reach: Reach,
     /// The merger's options.
@@ -74,7 +72,6 @@ impl Default for NodeConfig {
             promotion_lag_entries: 256,
             fast_failover: true,
             read_patience: Duration::from_secs(5),
-            members_at: Vec::new(),
             reach: Reach::default(),
             merger: MergerOptions::default(),
             #[cfg(feature = "mutants")]

@@ -35,4 +35,3 @@ pub mod startup;
 pub mod watch;
 
 pub use compat::*;
-use {peer::clock, process::output, process::signals};

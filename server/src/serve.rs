@@ -20,10 +20,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::Engine;
-use calamus_engine::env::{Disk, file_system_limits};
+use calamus_disk::{Disk, file_system_limits};
+use calamus_engine::replica::Engine;
 use calamus_proto::v1::{Aim, TransferRequest};
-use calamus_replication::merger::{MergerOptions, WallClock};
+use calamus_replication::leader::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
 use tokio::sync::oneshot;
 use tonic::transport::Server;
@@ -39,7 +39,7 @@ use crate::failure::Failure;
 use crate::peer::{self, address, clock};
 use crate::process::signals::ShutdownSignals;
 use crate::process::{output, parent, restart};
-use crate::seeding::Wishes;
+use crate::seeding::SeedPreference;
 use crate::services::admission::{self, Admission, Connections};
 use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
@@ -119,7 +119,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let (targets, runs) = (Targets::new(&settings.backup), Runs::default());
     let holds = hold::begin(&engine, &targets, u64::from(config.seed_hold_mib) << 20);
     let node = start_node(engine, config).await?;
-    let wishes = Wishes::new(disk.clone(), &config.dir, targets.clone());
+    let wishes = SeedPreference::new(disk.clone(), &config.dir, targets.clone());
     wishes.at_start(&node, config.seed_from.as_ref())?;
     let (routes, health) = services::routes(&node, targets.clone(), runs.clone(), wishes)
         .await
@@ -172,8 +172,7 @@ async fn start_node(engine: Engine, config: &ServeConfig) -> Result<Node, Failur
         heartbeat_interval: config.heartbeat_interval(),
         seed_bytes_per_second: u64::from(config.seed_mib_s) << 20,
         seed_hold_bytes: u64::from(config.seed_hold_mib) << 20,
-        members_at: config.hosts(),
-        reach: config.reach()?,
+        reach: config.reach()?.with_members_at(config.hosts()),
         merger: MergerOptions { clock: WallClock(Arc::new(clock::now_micros)), ..MergerOptions::default() },
         ..ReplicationConfig::default()
     };

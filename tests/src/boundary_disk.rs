@@ -4,8 +4,8 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode};
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode};
 
 /// Receives the path and the name of the next operation: `create`, `write`, `extend` (a write past the end), `sync`,
 /// `grow`, `shrink`, `punch`, `rename`, `remove`, `create directory`, `remove directory` or `sync directory`.

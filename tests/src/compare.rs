@@ -9,11 +9,11 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use calamus_engine::env::{Disk, RealDisk};
-use calamus_engine::ids::{Digest, LogId, LogIndex, PageNumber};
+use calamus_disk::ids::{Digest, LogId, LogIndex, PageNumber};
+use calamus_disk::{Disk, RealDisk};
+use calamus_engine::care::{DirectoryReport, OfflineState, check_directory};
 use calamus_engine::journal::{FrameInfo, inspect};
-use calamus_engine::offline::{DirectoryReport, OfflineState, check_directory};
-use calamus_engine::page::PAGE_BYTES;
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_harness::compare::difference;
 
 fn disk() -> Arc<dyn Disk> {

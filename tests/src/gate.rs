@@ -51,7 +51,7 @@ impl Gate {
     ///
     /// # Panics
     /// When nobody comes within a minute.
-    pub fn wait_for_somebody(&self) {
+    pub fn wait_for_arrival(&self) {
         let end = Instant::now() + LIMIT;
         let mut state = self.state.lock();
         while state.waiting == 0 {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use calamus_disk::RealDisk;
 use calamus_engine::Database;
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore, Manifest, NewNode, RestoreOptions};
-use calamus_engine::env::RealDisk;
 
 use super::memory::Peak;
 use super::{BackupArgs, Took, data, fill_apart, growth_mark, line, writers};
@@ -74,7 +74,7 @@ fn full(database: &Database, backups: &Backups) -> Result<Manifest> {
 /// Restores to the end, verified, and returns how large the new data file is.
 fn restore(backups: &Backups, to: &Path) -> Result<u64> {
     let node = NewNode { name: "restored", listen: "127.0.0.1:0", advertise: "127.0.0.1:0", membership: None };
-    let disk: Arc<dyn calamus_engine::env::Disk> = Arc::new(RealDisk::new());
+    let disk: Arc<dyn calamus_disk::Disk> = Arc::new(RealDisk::new());
     backups.restore(&disk, to, node, &RestoreOptions::default(), &mut |_| ControlFlow::Continue(()))?;
     data::file_bytes(to)
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Result;
-use calamus_engine::env::RealDisk;
+use calamus_disk::RealDisk;
 use calamus_engine::{Database, EngineOptions};
 pub use calamus_harness::compare::data_file;
 use rand::rngs::SmallRng;

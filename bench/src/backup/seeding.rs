@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use calamus_disk::RealDisk;
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
-use calamus_engine::env::RealDisk;
 use calamus_harness::Node;
 
 use super::clients::Clients;

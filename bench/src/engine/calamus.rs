@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use calamus_engine::env::RealDisk;
-use calamus_engine::{Database, EngineOptions, TreeView};
+use calamus_disk::RealDisk;
+use calamus_engine::txn::TreeView;
+use calamus_engine::{Database, EngineOptions};
 
 use super::store::{CACHE_BYTES, Entry, OpenOptions, Snapshot, Store, TREE, touch};
 
@@ -77,7 +78,7 @@ impl Snapshot for Reading<'_> {
 }
 
 /// Looks at a value without a copy of it.
-fn touched(value: &calamus_engine::btree::Value<'_>) -> Result<u64> {
+fn touched(value: &calamus_engine::tree::btree::Value<'_>) -> Result<u64> {
     if let Some(bytes) = value.as_slice() {
         return Ok(touch(bytes));
     }

@@ -16,8 +16,6 @@ pub enum Fault {
     FailSyncDirectory,
     /// A write or length change fails with `ENOSPC`. A write may be partly done.
     NoSpace,
-    /// A file or directory cannot be opened: too many are (`EMFILE`).
-    TooManyOpen,
     /// A write is acknowledged but dropped, which leaves stale data.
     LostWrite,
     /// A write is acknowledged but lands this many bytes later, clipped to the end of the file.
@@ -46,7 +44,6 @@ impl Fault {
             Self::FailWrite | Self::NoSpace => matches!(call, Call::Write | Call::Change),
             Self::FailSync => call == Call::Sync,
             Self::FailSyncDirectory => call == Call::SyncDirectory,
-            Self::TooManyOpen => false,
             Self::LostWrite | Self::MisdirectedWrite(_) => call == Call::Write,
         }
     }
@@ -67,7 +64,7 @@ impl Trouble {
     /// Fires `fault` at the next call that it applies to.
     #[must_use]
     pub fn new(fault: Fault) -> Self {
-        Self { fault: (fault != Fault::TooManyOpen).then_some(fault), ..Self::too_many_open_files() }
+        Self { fault: Some(fault), ..Self::too_many_open_files() }
     }
 
     /// Fails the next `open`, or the open at the start of `sync_dir`, with `EMFILE`.

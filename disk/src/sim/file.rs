@@ -89,7 +89,7 @@ impl SimFile {
     fn write_some(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<usize, Error> {
         let mut state = self.enter(Call::Write);
         let Some(number) = state.count() else { return Err(SimState::gone()) };
-        let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
+        let bytes: Vec<u8> = parts.iter().map(|part| &part[..]).collect::<Vec<_>>().concat();
         let at = usize::try_from(offset).expect("checked before");
         let fault = state.faults.fire(Call::Write, &self.path);
         let unit = state.unit_bytes;

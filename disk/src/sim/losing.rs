@@ -175,7 +175,7 @@ impl LosingState {
             self.injected_changed.wait(&mut injected);
         }
         if injected.syncs_fail || (injected.data_syncs_fail && FileClass::of(path) == FileClass::Data) {
-            return Err(StorageError::io(path, 0, "sync", &Error::other("the disk was told to fail")));
+            return Err(StorageError::io(path, 0, "sync", &Error::other("injected sync failure")));
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The errors that a read of damaged pages may return.
 
-use calamus_engine::btree::ReadError;
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
+use calamus_engine::tree::btree::ReadError;
 
 /// Returns the value, or `None` if the read reported damage.
 ///

@@ -10,15 +10,13 @@ use std::sync::OnceLock;
 
 use arbitrary::Arbitrary;
 use bytes::Bytes;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
+use calamus_disk::{CrashChoice, Disk, SimDisk};
 use calamus_engine::Database;
-use calamus_engine::env::{CrashChoice, Disk, SimDisk};
-use calamus_engine::error::StorageError;
-use calamus_engine::ids::{JournalPosition, LogId, LogIndex, Term};
-use calamus_engine::journal::frame::{Frame, FrameHeader, FrameKind, Payload};
-use calamus_engine::journal::group::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, chain_low};
-use calamus_engine::journal::segment::SegmentHeader;
-use calamus_engine::journal::{CHAIN_START, Journal, LogEnd, frames};
-use calamus_engine::offline::check_directory;
+use calamus_engine::care::check_directory;
+use calamus_engine::journal::format::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, SegmentHeader, chain_low};
+use calamus_engine::journal::{CHAIN_START, Frame, FrameHeader, FrameKind, Journal, LogEnd, Payload, frames};
 
 use crate::sound::{DIRECTORY, SEGMENT_BYTES, Sound, journal_path, options, read_file, shared, write_file};
 

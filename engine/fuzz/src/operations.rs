@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use arbitrary::{Arbitrary, Unstructured};
-use calamus_engine::env::{CrashChoice, SimDisk};
-use calamus_engine::offline::check_directory;
+use calamus_disk::{CrashChoice, SimDisk};
+use calamus_engine::care::check_directory;
 use calamus_engine::{BatchError, Database, EngineOptions, ReadTxn, WriteError};
 
 use crate::oracle::State;

@@ -9,13 +9,13 @@
 use std::sync::Arc;
 
 use arbitrary::Arbitrary;
-use calamus_engine::alloc::Allocator;
-use calamus_engine::btree::{self, Cursor, PageRef, PageSource, ReadError, TreeKind, TreeState, Value};
-use calamus_engine::error::StorageError;
-use calamus_engine::ids::{PageNumber, TxnId};
-use calamus_engine::page::superblock::Superblock;
-use calamus_engine::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
-use calamus_engine::verify::check_pages;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{PageNumber, TxnId};
+use calamus_engine::care::verify::check_pages;
+use calamus_engine::tree::alloc::Allocator;
+use calamus_engine::tree::btree::{self, Cursor, PageRef, PageSource, ReadError, TreeKind, TreeState, Value};
+use calamus_engine::tree::page::superblock::Superblock;
+use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
 use calamus_engine::{Database, Keys, ReadTxn, ValuesCursor};
 
 use crate::damage::only_damage;

@@ -8,16 +8,17 @@ use std::sync::OnceLock;
 
 use arbitrary::Arbitrary;
 use bytes::Bytes;
-use calamus_engine::btree::{PageSource, TreeKind, TreeState};
-use calamus_engine::env::SimDisk;
-use calamus_engine::ids::{Digest, LogId, LogIndex, PageNumber, TxnId};
-use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
-use calamus_engine::page::superblock::Superblock;
-use calamus_engine::page::{PAGE_BYTES, Page, checksum};
+use calamus_disk::SimDisk;
+use calamus_disk::ids::{Digest, LogId, LogIndex, PageNumber, TxnId};
+use calamus_engine::care::verify::check_pages;
+use calamus_engine::journal::{Frame, FrameKind, Payload};
+use calamus_engine::replica::{Applied, Engine};
+use calamus_engine::tree::btree::{PageSource, TreeKind, TreeState};
+use calamus_engine::tree::page::superblock::Superblock;
+use calamus_engine::tree::page::{PAGE_BYTES, Page, checksum};
 use calamus_engine::txn::BatchError;
 use calamus_engine::txn::record::{RECORD_HEADER_BYTES, Record};
-use calamus_engine::verify::check_pages;
-use calamus_engine::{Applied, Batch, Database, Engine, ReadTxn};
+use calamus_engine::{Batch, Database, ReadTxn};
 
 use crate::damage::only_damage;
 use crate::sound::{DIRECTORY, Sound, options, shared};

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use arbitrary::Arbitrary;
-use calamus_engine::checkpoint::NodeMeta;
-use calamus_engine::checkpoint::meta::SLOT_BYTES;
-use calamus_engine::env::{Disk, SimDisk};
-use calamus_engine::ids::{Digest, Generation, LogId, LogIndex, Term, TxnId};
-use calamus_engine::slots::{SlotFile, room_bytes};
-use calamus_engine::{AppliedState, Database};
+use calamus_disk::ids::{Digest, Generation, LogId, LogIndex, Term, TxnId};
+use calamus_disk::{Disk, SimDisk};
+use calamus_engine::Database;
+use calamus_engine::replica::AppliedState;
+use calamus_engine::store::meta::{NodeMeta, SLOT_BYTES};
+use calamus_engine::store::slots::{SlotFile, room_bytes};
 
 use crate::sound::{DIRECTORY, Sound, options, read_file, shared, write_file};
 
@@ -84,7 +84,7 @@ impl State {
         state.chain ^= self.chain;
         state.wall_time_micros = state.wall_time_micros.wrapping_add_signed(self.wall_time);
         if let Some(bytes) = self.membership {
-            let bytes = usize::from(bytes) % calamus_engine::checkpoint::meta::MAX_MEMBERSHIP_BYTES;
+            let bytes = usize::from(bytes) % calamus_engine::store::meta::MAX_MEMBERSHIP_BYTES;
             state.membership = Some((log_id, vec![1; bytes].into()));
         }
     }
@@ -158,7 +158,7 @@ fn meta(fields: &Fields) -> NodeMeta {
     meta.segment_bytes = meta.segment_bytes.wrapping_add_signed(fields.segment_bytes);
     let read = NodeMeta::decode(&meta.encode());
     assert!(
-        read == Ok(meta.clone()) || read.is_err_and(|what| what.contains("out of reach")),
+        read == Ok(meta.clone()) || read.is_err_and(|what| what.contains("out of range")),
         "an encoded value decodes to itself"
     );
     meta

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use calamus_engine::ids::Digest;
+use calamus_disk::ids::Digest;
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 use calamus_engine::journal::JournalMode;
-use calamus_engine::page::{PAGE_BYTES, Page};
+use calamus_engine::tree::page::{PAGE_BYTES, Page};
 use calamus_engine::txn::BatchError;
 use calamus_engine::{Batch, Database, EngineOptions, ReadTxn, TreeKind};
 

@@ -28,7 +28,7 @@
 //!               the pages of all runs, 8192 bytes each, as read from the data file
 //!
 //! raw bytes of kind frames
-//!               whole frames as in the journal, padding included (see [`crate::journal::frame`])
+//!               whole frames as in the journal, padding included (see [`crate::journal::format`])
 //! ```
 //!
 //! A chunk that LZ4 cannot shrink is stored uncompressed. Frames are never split, so a large frame gives a large chunk.
@@ -40,7 +40,7 @@ use calamus_disk::le::{u32_at, u64_at};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::id::BackupId;
-use crate::journal::frame::{FRAME_ALIGNMENT_BYTES, Frame, FrameHeader, MAX_PAYLOAD_BYTES, frame_bytes};
+use crate::journal::{FRAME_ALIGNMENT_BYTES, Frame, FrameHeader, MAX_PAYLOAD_BYTES, frame_bytes};
 use crate::tree::page::PAGE_BYTES;
 
 pub(super) const PART_HEADER_BYTES: usize = 48;
@@ -281,7 +281,7 @@ pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::frame::{CHAIN_START, FrameKind, Payload};
+    use crate::journal::{CHAIN_START, FrameKind, Payload};
     use calamus_disk::ids::LogId;
 
     fn read(bytes: &[u8]) -> Result<(ChunkKind, Bytes), String> {

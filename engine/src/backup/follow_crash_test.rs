@@ -253,7 +253,7 @@ fn follow_to_the_end(workload: &mut BackupWorkload, backups: &Backups, time: &Te
         loop {
             match follower.step(NO_WAIT).unwrap() {
                 Followed::FullDue(_) => break,
-                _ if follower.next_index() == workload.engine.stays_until() => return follower.end().unwrap(),
+                _ if follower.next_index() == workload.engine.stable_end() => return follower.end().unwrap(),
                 _ => time.pass(EVERY / 3),
             }
         }
@@ -282,7 +282,7 @@ fn run_workload(checker: &Arc<CrashChecker>) {
     for step in 0..STEPS {
         workload.step(time);
         checker.points.lock().promise.update(&workload);
-        while follower.next_index() < workload.engine.stays_until() {
+        while follower.next_index() < workload.engine.stable_end() {
             match follower.step(NO_WAIT).unwrap() {
                 Followed::Saved(end) => checker.points.lock().promise.archived = end.index,
                 Followed::Nothing => {}

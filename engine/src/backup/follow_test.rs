@@ -56,7 +56,7 @@ fn commits_are_archived_within_the_interval() {
         rig.workload.step(&rig.time);
         loop {
             match follower.step(NO_WAIT).unwrap() {
-                Followed::Nothing if follower.next_index() == rig.workload.engine.stays_until() => break,
+                Followed::Nothing if follower.next_index() == rig.workload.engine.stable_end() => break,
                 Followed::Nothing => {}
                 Followed::Saved(end) => {
                     saves += 1;

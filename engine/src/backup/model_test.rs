@@ -15,7 +15,7 @@ use super::rig_test::{
 use super::{BackupKind, BackupReport, Backups, RestoreOptions, RestorePoint, RestoreReport, WhyFull};
 use crate::engine::rig_test::{append, check, frame_of};
 use crate::engine::{Engine, Vote};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 
 /// Restores into `directory` and compares the result with `expected`.
 fn restore_to(

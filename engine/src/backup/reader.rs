@@ -22,7 +22,7 @@ use super::manifest::{BackupKind, Manifest};
 use super::progress::{Meter, Stage};
 use super::store::{BackupStore, StoreError};
 use crate::engine::recovery::in_place::PutError;
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::replica::seed::StateTracker;
 use crate::store::record::Record;
 use crate::tree::page::PAGE_BYTES;

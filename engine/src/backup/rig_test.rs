@@ -20,7 +20,7 @@ use super::{
 use crate::engine::rig_test::{append, frame_of, options};
 use crate::engine::{Engine, EngineOptions};
 use crate::journal::JournalOptions;
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::store::meta::NodeIdentity;
 
 /// A manual clock. Holds the elapsed time, the number of ids drawn, and the wall clock's error in seconds.

@@ -13,7 +13,7 @@ use super::{RestoreError, examine, recover};
 use crate::care::check_directory;
 use crate::engine::rig_test::{append, check};
 use crate::engine::{Engine, OpenError};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 
 const DIRECTORY: &str = "/db";
 

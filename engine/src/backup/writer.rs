@@ -31,7 +31,7 @@ use super::manifest::{BackupKind, BackupResume, Manifest, Membership, Parent, Pa
 use super::progress::{Meter, OnProgress, Stage};
 use super::store::{ObjectWriter, StoreError};
 use crate::engine::{Engine, Pin, PinError};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::replica::seed::{SeedChunk, SeedError, SeedSource, StateTracker};
 use crate::tree::page::PAGE_BYTES;
 
@@ -125,7 +125,7 @@ impl Backups {
             Err(why) => return self.write_full(engine, &catalog, why, on_progress),
         };
         let as_of_micros = self.clock.wall_micros();
-        let (from, until) = (parent.manifest.end.next_index(), engine.stays_until());
+        let (from, until) = (parent.manifest.end.next_index(), engine.stable_end());
         let mut backup = None;
         if from < until {
             let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);

@@ -16,7 +16,7 @@ use super::state::{OfflineState, ReplayStop, find_generation, lock_existing};
 use crate::care::verify::{CheckReport, ProblemKind, Progress, check_pages, check_pages_alone};
 use crate::engine::recovery::{Decision, DirectoryDamage, Observed, decide};
 use crate::engine::{OpenError, Paths, VOTE_SLOT_BYTES, Vote};
-use crate::journal::frame::FrameKind;
+use crate::journal::FrameKind;
 use crate::journal::{Survey, survey};
 use crate::store::meta::{NodeMeta, SLOT_BYTES};
 use crate::store::record::Record;

@@ -13,7 +13,7 @@ use crate::engine::{OpenError, Paths, read_meta, take_read_lock};
 use crate::store::{DataFile, offset_of};
 use crate::tree::alloc::{PAGES_PER_GROUP, is_set};
 use crate::tree::btree::multi::payload::Values;
-use crate::tree::btree::node::{Damage, Node, Payload};
+use crate::tree::btree::node::{CellPayload, Node, PageDefect};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, PageKind, checksum};
 
@@ -117,13 +117,13 @@ fn allocated(number: PageNumber, page: &Page) -> u32 {
     group.map(|page_number| u32::from(is_set(page, PageNumber(page_number)))).sum()
 }
 
-fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), Damage> {
+fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), PageDefect> {
     let node = Node::leaf(page)?;
     for slot in 0..node.count() {
         let cell = node.leaf_cell(slot)?;
         let (value_bytes, run) = match cell.payload {
-            Payload::Inline(value) => (u32::try_from(value.len()).expect("shorter than a page"), None),
-            Payload::Overflow(first, length) => (length, Some(first)),
+            CellPayload::Inline(value) => (u32::try_from(value.len()).expect("shorter than a page"), None),
+            CellPayload::Overflow(first, length) => (length, Some(first)),
         };
         let many = cell.multi_values().ok();
         let many_root = match many {
@@ -136,7 +136,7 @@ fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), Damage> {
     Ok(())
 }
 
-fn branch(page: &Page, children: &mut Vec<(Vec<u8>, PageNumber)>) -> Result<(), Damage> {
+fn branch(page: &Page, children: &mut Vec<(Vec<u8>, PageNumber)>) -> Result<(), PageDefect> {
     let node = Node::branch(page)?;
     for slot in 0..node.count() {
         children.push((node.key(slot)?.to_vec(), node.child(slot)?));

@@ -84,7 +84,7 @@ fn an_unreachable_page_and_a_page_with_two_parents() {
         let node = crate::tree::btree::node::Node::branch(&page).unwrap();
         (node.child(1).unwrap(), node.child(2).unwrap())
     };
-    change(&mut store, root, |page| crate::tree::btree::node_mut::set_child(page, 2, children.0).unwrap());
+    change(&mut store, root, |page| crate::tree::btree::node::set_child(page, 2, children.0).unwrap());
     assert_found(&store, children.0, "more than one place");
     assert_found(&store, children.1, "reached from nowhere");
 }

@@ -54,7 +54,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::{Durability, WriteError};
 use crate::engine::Engine;
 use crate::journal::Done;
-use crate::journal::frame::{Frame, FrameKind};
+use crate::journal::{Frame, FrameKind};
 use crate::txn::{Batch, BatchError};
 
 type Outcome = Result<(), WriteError>;
@@ -417,7 +417,7 @@ fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), W
             // The receiver waits just below.
             let _ = done.send(outcome);
         });
-        engine.append_here(vec![frame.clone()], done).map_err(WriteError::NotCommitted)?;
+        engine.append_inline(vec![frame.clone()], done).map_err(WriteError::NotCommitted)?;
         let closed = || Err(StorageError::Poisoned("the journal was closed".into()));
         synced.recv().unwrap_or_else(|_| closed()).map_err(WriteError::Unknown)?;
     } else {

@@ -128,7 +128,7 @@ impl Database {
             };
             Engine::create(disk, directory, &identity, random_database_id(), options)?
         };
-        engine.purge_unasked();
+        engine.set_standalone();
         let committer = Arc::new(Committer::new(engine.clone()));
         let database = Self { engine, committer, durability: Durability::EachCommit };
         database.apply_journal_tail()?;

@@ -14,7 +14,7 @@ use super::checkpoint::Speed;
 use super::log::journal_distance;
 use super::{Core, scrub};
 use crate::space::SpaceLevel;
-use crate::space::patience::Shortage;
+use crate::space::retry::Shortage;
 use crate::store::Store;
 
 /// The delay before a checkpoint that ran out of space is retried.

@@ -5,8 +5,8 @@ use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
 use calamus_disk::le::u64_at;
 
 use super::Engine;
-use crate::journal::frame::Frame;
-use crate::journal::{Done, Who};
+use crate::journal::Frame;
+use crate::journal::{Done, Drainer};
 use crate::store::Store;
 
 /// The size of a slot of `vote`, in bytes.
@@ -68,8 +68,8 @@ impl Engine {
         *self.core.vote.lock() = Some(vote);
         let file = self.core.vote_file.clone();
         let journal = self.core.store().journal.clone();
-        let patience = journal.patience();
-        let write = move || patience.persist(|| file.lock().write(&vote.encode()));
+        let retrier = journal.retrier();
+        let write = move || retrier.retry(|| file.lock().write(&vote.encode()));
         journal.run_in_order(Box::new(write), done)
     }
 
@@ -91,7 +91,7 @@ impl Engine {
             index(last) >= index(applied),
             "truncating after {last:?} would remove applied frames up to {applied:?}"
         );
-        self.queue(Who::Thread, |journal| journal.queue_cut(last, done))
+        self.queue(Drainer::Thread, |journal| journal.queue_truncation(last, done))
     }
 
     /// The bounds of the log.
@@ -118,7 +118,7 @@ impl Engine {
 
     /// The index of the first frame that could still be lost. All earlier frames are applied and durable on this node,
     /// so they survive both truncation and a power cut.
-    pub(crate) fn stays_until(&self) -> LogIndex {
+    pub(crate) fn stable_end(&self) -> LogIndex {
         self.core.store.with(|store| {
             let applied = store.head.lock().view.applied.log_id;
             let stays = applied.map(|applied| applied.index).min(store.journal.durable().map(|durable| durable.index));

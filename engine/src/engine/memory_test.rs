@@ -8,7 +8,7 @@ use calamus_disk::{Disk, RealDisk};
 
 use super::rig_test::{append, check, commit, contents, create, identity, options};
 use super::{Engine, EngineOptions};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::journal::{JournalMode, JournalOptions};
 use crate::tree::btree::ReadError;
 use crate::txn::BatchError;

@@ -68,9 +68,9 @@ pub use purge::{Pin, PinError, PinInfo};
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
 use crate::engine::scrub::ScrubStatus;
-use crate::space::patience::Shortage;
+use crate::space::retry::Shortage;
 use crate::space::{Reserve, Space};
-use crate::store::current::CurrentStore;
+use crate::store::CurrentStore;
 use crate::store::damage::DamageCounts;
 use crate::store::meta::{NodeIdentity, NodeMeta};
 use crate::store::slots::SlotFile;
@@ -194,7 +194,7 @@ impl Engine {
 
     /// Durably changes the node's listen address and advertised address.
     pub fn set_addresses(&self, listen: &str, advertise: &str) -> Result<(), StorageError> {
-        self.core.reserve.help(|| {
+        self.core.reserve.retry(|| {
             self.core.meta.lock().update(|meta| {
                 listen.clone_into(&mut meta.identity.listen);
                 advertise.clone_into(&mut meta.identity.advertise);

@@ -19,7 +19,7 @@ use super::recovery::replay::{for_each_frame, replay_blindly};
 use super::recovery::{Decision, DirectoryDamage, Observed, decide};
 use super::scrub::{Scrub, note_repaired_slot};
 use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile};
-use crate::journal::frame::CHAIN_START;
+use crate::journal::CHAIN_START;
 use crate::journal::{Journal, JournalOptions, LogEnd};
 use crate::space::Reserve;
 use crate::store::damage::FoundBy;
@@ -259,7 +259,7 @@ impl Engine {
         // Not earlier: if this generation cannot be opened, another one may hold the only copy of the data.
         remove_other_generations(&*disk, directory, value.generation)?;
         let reserve = Arc::new(Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?);
-        opened.store.journal.draw_on(reserve.clone());
+        opened.store.journal.enable_retries(reserve.clone());
         let checkpointed = LogLength::after(value.checkpoint.log_id);
         let core = Arc::new(Core {
             disk,

@@ -147,7 +147,7 @@ impl Pins {
     }
 
     /// Moves the pins to a new generation. The caller prevents concurrent changes to both journals.
-    pub(crate) fn go_along(&self, from: Generation, to: &Store) {
+    pub(crate) fn migrate(&self, from: Generation, to: &Store) {
         let oldest = to.journal.first_kept().next_index();
         for pinned in self.0.lock().values_mut().filter(|pinned| pinned.migrates && pinned.generation == from) {
             pinned.generation = to.generation;
@@ -168,7 +168,7 @@ pub struct Pin {
 impl Pin {
     /// Pins the frames after the finished checkpoint, and returns that checkpoint too. `store` must be the current
     /// store. The caller holds it and prevents a concurrent generation switch.
-    pub(crate) fn behind_checkpoint(core: &Core, store: &Store, name: &str, max_bytes: u64) -> (Self, AppliedState) {
+    pub(crate) fn after_checkpoint(core: &Core, store: &Store, name: &str, max_bytes: u64) -> (Self, AppliedState) {
         let mut all = core.pins.0.lock();
         let checkpoint = core.meta.lock().value.checkpoint;
         let from = checkpoint.log_end().next_index();
@@ -177,7 +177,7 @@ impl Pin {
         (core.pins.add(&mut all, pinned), checkpoint)
     }
 
-    /// Like [`Self::behind_checkpoint`], but pins the frames starting at `from`.
+    /// Like [`Self::after_checkpoint`], but pins the frames starting at `from`.
     pub(crate) fn at(core: &Core, store: &Store, name: &str, from: LogIndex, max_bytes: u64) -> Result<Self, PinError> {
         core.pins.add_at(store, name, from, max_bytes, false)
     }
@@ -226,7 +226,7 @@ impl Engine {
     }
 
     /// Declares that there is no consensus layer. Only the checkpoint, the pins and the retention then limit purging.
-    pub(crate) fn purge_unasked(&self) {
+    pub(crate) fn set_standalone(&self) {
         self.core.standalone.store(true, Ordering::Relaxed);
     }
 

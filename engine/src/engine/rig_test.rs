@@ -9,7 +9,7 @@ use calamus_disk::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
 
 use super::{Engine, EngineOptions};
 use crate::care::verify::check_pages;
-use crate::journal::frame::{Frame, FrameKind};
+use crate::journal::{Frame, FrameKind};
 use crate::journal::{JournalMode, JournalOptions};
 use crate::store::meta::NodeIdentity;
 use crate::txn::{Batch, Staged};

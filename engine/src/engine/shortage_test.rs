@@ -10,7 +10,7 @@ use calamus_disk::{CrashChoice, Disk, Fault, RealDisk, SimDisk, Trouble};
 use super::rig_test::{catch_up, check, commit, contents, frame_of, identity, options};
 use super::{Engine, EngineOptions, Vote};
 use crate::journal::{JournalMode, JournalOptions};
-use crate::space::patience::Shortage;
+use crate::space::retry::Shortage;
 use crate::space::{SpaceLevel, SpaceOptions};
 
 const HOME: &str = "/db";
@@ -164,7 +164,7 @@ fn the_journal_waits_for_file_descriptors() {
     for after in 0..10 {
         let disk = SimDisk::new(after);
         let engine = create(&disk, threaded());
-        disk.plan(Trouble::new(Fault::TooManyOpen).of("journal").after(after).times(3));
+        disk.plan(Trouble::too_many_open_files().of("journal").after(after).times(3));
         let results = append(&engine, 0..20);
         for _ in 0..40 {
             let (key, ok) = results.recv_timeout(TIMEOUT).expect("acknowledged");

@@ -16,8 +16,8 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
 
 use super::{Core, Engine};
-use crate::journal::frame::Frame;
-use crate::journal::{Journal, Waited};
+use crate::journal::Frame;
+use crate::journal::{Journal, WaitOutcome};
 
 /// Bytes of frames per read.
 const READ_BYTES: usize = 1 << 20;
@@ -159,12 +159,12 @@ impl JournalTail {
             }
             let journal = self.journal();
             match journal.wait_for(self.next, deadline, || self.closed.load(Ordering::Acquire)) {
-                Waited::UpTo(end) => self.read(&journal, end)?,
-                Waited::TimedOut => return Ok(TailNext::TimedOut),
+                WaitOutcome::UpTo(end) => self.read(&journal, end)?,
+                WaitOutcome::TimedOut => return Ok(TailNext::TimedOut),
                 // The next iteration sees the closed flag or the new generation.
-                Waited::CalledOff | Waited::Replaced => {}
-                Waited::Ended(None) => return Ok(TailNext::Closed),
-                Waited::Ended(Some(error)) => return Err(error.into()),
+                WaitOutcome::Cancelled | WaitOutcome::Replaced => {}
+                WaitOutcome::Ended(None) => return Ok(TailNext::Closed),
+                WaitOutcome::Ended(Some(error)) => return Err(error.into()),
             }
         }
     }
@@ -208,6 +208,6 @@ impl TailCloser {
     /// Closes the tail, and wakes it if it is waiting.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        self.core.store().journal.wake_followers();
+        self.core.store().journal.wake_tails();
     }
 }

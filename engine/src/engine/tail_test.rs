@@ -10,7 +10,7 @@ use calamus_disk::{CrashChoice, Disk, SimDisk};
 use super::rig_test::{append, commit, commit_later, identity, options};
 use super::{Engine, EngineOptions, JournalTail, TailError, TailNext};
 use crate::database::{Database, Durability};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::journal::{JournalMode, JournalOptions};
 
 fn engine(name: &str) -> Engine {

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use calamus_disk::error::StorageError;
 
 use super::{Core, Engine};
-use crate::journal::frame::Frame;
-use crate::journal::{Done, Journal, Who};
-use crate::space::patience::Shortage;
+use crate::journal::Frame;
+use crate::journal::{Done, Drainer, Journal};
+use crate::space::retry::Shortage;
 use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
 use crate::store::{Applied, AppliedState, ApplyError, StagedState, Store};
 use crate::txn::{Batch, BatchError};
@@ -114,13 +114,13 @@ impl Engine {
     /// # Panics
     /// If the frames do not continue the log.
     pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        self.queue(Who::Thread, |journal| journal.queue_append(frames, done))
+        self.queue(Drainer::Thread, |journal| journal.queue_append(frames, done))
     }
 
     /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the queue itself, unless
     /// another thread is already writing.
-    pub(crate) fn append_here(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        self.queue(Who::Caller, |journal| journal.queue_append(frames, done))
+    pub(crate) fn append_inline(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
+        self.queue(Drainer::Caller, |journal| journal.queue_append(frames, done))
     }
 
     /// Queues a job in the current journal, then has `writer` process the queue.
@@ -129,11 +129,11 @@ impl Engine {
     /// locked while `put` runs. It is unlocked before the write, because callbacks need the store too.
     pub(super) fn queue(
         &self,
-        writer: Who,
+        writer: Drainer,
         put: impl FnOnce(&Journal) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let journal = self.core.store.with(|store| put(&store.journal).map(|()| store.journal.clone()))?;
-        journal.work_off(writer);
+        journal.dispatch(writer);
         Ok(())
     }
 
@@ -235,7 +235,7 @@ impl Core {
     fn needed(&self, store: &Store, bytes: u64) -> u64 {
         let checkpointed = self.meta.checkpoint_id();
         let bytes = bytes + CONSENSUS_BYTES.min(store.journal.segment_bytes() / 16);
-        store.journal.space_needed(bytes) + store.journal.bytes_behind(checkpointed) + bytes
+        store.journal.space_needed(bytes) + store.journal.bytes_after(checkpointed) + bytes
     }
 
     fn disk_full(&self, space: &Space) -> DiskFull {
@@ -259,7 +259,7 @@ impl Core {
             needed_bytes,
             level: SpaceLevel::Normal,
         };
-        let mut space = space.judge(&self.options.space, largest);
+        let mut space = space.with_level(&self.options.space, largest);
         // A quota or a copy-on-write file system may allow less than the reported free space. So a write that ran out
         // of space overrides the report.
         if store.journal.waits_for() == Some(Shortage::Space) {

@@ -33,9 +33,9 @@ fn new_segments_never_exceed_the_estimate() {
             assert!(made <= needed, "seed {seed}: {lengths:?} took {made} bytes and {needed} were estimated");
             exact += u32::from(made == needed);
             appended += bytes;
-            let estimate = journal.bytes_behind(None);
+            let estimate = journal.bytes_after(None);
             assert!(estimate >= appended, "seed {seed}: {appended} bytes, and {estimate} were estimated");
-            assert_eq!(journal.bytes_behind(journal.last()), 0);
+            assert_eq!(journal.bytes_after(journal.last()), 0);
         }
     }
     assert!(exact > 100, "the estimate was exact in only {exact} of 800 cases");

@@ -148,7 +148,7 @@ fn a_small_journal_byte_by_byte() {
     let mut expected =
         SegmentHeader { number: 1, segment_bytes: base, first_group: 1, epoch: 0, start: EMPTY }.encode().to_vec();
     let mut chain = 0;
-    let mut put = |kind, number, epoch, attested, end, first_index, frames: &[crate::journal::frame::Frame]| {
+    let mut put = |kind, number, epoch, attested, end, first_index, frames: &[crate::journal::Frame]| {
         let position = JournalPosition(base + expected.len() as u64);
         let (attested, end) = (JournalPosition(base + attested), JournalPosition(base + end));
         chain = frames.last().map_or(chain, |frame| frame.chain());

@@ -16,11 +16,11 @@ use crate::journal::state::{Done, InOrder, Job, JournalState, JournalStats, pani
 use crate::journal::writer::{self, SegmentWriter, Shared};
 use crate::journal::{JournalMode, JournalOptions, reader, spare};
 use crate::space::Reserve;
-use crate::space::patience::{Patience, Shortage};
+use crate::space::retry::{Retrier, Shortage};
 
 /// Which thread drains the queue in threaded mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Who {
+pub(crate) enum Drainer {
     Thread,
     Caller,
 }
@@ -45,7 +45,7 @@ impl Journal {
         state: JournalState,
         writer: SegmentWriter,
     ) -> Result<Self, StorageError> {
-        let patience = writer.patience.clone();
+        let retrier = writer.retrier.clone();
         let shared = Arc::new(Shared {
             disk,
             directory: directory.to_path_buf(),
@@ -56,7 +56,7 @@ impl Journal {
             wake: Condvar::new(),
             spare_wake: Condvar::new(),
             progress: Condvar::new(),
-            patience,
+            retrier,
         });
         let journal = Self { inner: Arc::new(JournalOwner { shared: shared.clone(), threads: Mutex::default() }) };
         if options.mode == JournalMode::Threaded {
@@ -83,9 +83,9 @@ impl Journal {
     }
 
     /// Drains the queue on this thread, or wakes the writer thread.
-    pub(crate) fn work_off(&self, who: Who) {
+    pub(crate) fn dispatch(&self, who: Drainer) {
         let shared = self.shared();
-        if who == Who::Caller || shared.options.mode == JournalMode::Inline {
+        if who == Drainer::Caller || shared.options.mode == JournalMode::Inline {
             shared.drain();
         } else {
             shared.wake.notify_one();
@@ -114,11 +114,11 @@ impl Journal {
     /// If the frames do not continue the log, by index, term or chain value.
     pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         self.queue_append(frames, done)?;
-        self.work_off(Who::Thread);
+        self.dispatch(Drainer::Thread);
         Ok(())
     }
 
-    /// Like [`Self::append`], but the caller must call [`Self::work_off`] afterwards.
+    /// Like [`Self::append`], but the caller must call [`Self::dispatch`] afterwards.
     pub(crate) fn queue_append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         let shared = self.shared();
         let capacity = shared.geometry.fresh_capacity();
@@ -140,7 +140,7 @@ impl Journal {
     /// If the journal is stopped or closed. Then neither `job` nor `done` is called.
     pub fn run_in_order(&self, job: InOrder, done: Done) -> Result<(), StorageError> {
         self.queue(|state| state.enqueue(Job::InOrder(job), Some(done)))?;
-        self.work_off(Who::Thread);
+        self.dispatch(Drainer::Thread);
         Ok(())
     }
 
@@ -149,15 +149,15 @@ impl Journal {
     /// # Errors
     /// If the journal is stopped or closed, or stops meanwhile.
     pub fn sync(&self) -> Result<(), StorageError> {
-        self.run_and_wait(Box::new(|| Ok(())), Who::Caller)
+        self.run_and_wait(Box::new(|| Ok(())), Drainer::Caller)
     }
 
     /// Like [`Self::run_in_order`], but waits for the outcome.
-    pub(super) fn run_and_wait(&self, job: InOrder, who: Who) -> Result<(), StorageError> {
+    pub(super) fn run_and_wait(&self, job: InOrder, who: Drainer) -> Result<(), StorageError> {
         let (sender, outcome) = mpsc::channel();
         let done: Done = Box::new(move |result| drop(sender.send(result)));
         self.queue(|state| state.enqueue(Job::InOrder(job), Some(done)))?;
-        self.work_off(who);
+        self.dispatch(who);
         outcome.recv().unwrap_or_else(|_| Err(panicked()))
     }
 
@@ -170,13 +170,13 @@ impl Journal {
     /// # Panics
     /// If `last` is neither a retained frame nor the frame just before those.
     pub fn cut_after(&self, last: Option<LogId>, done: Done) -> Result<(), StorageError> {
-        self.queue_cut(last, done)?;
-        self.work_off(Who::Thread);
+        self.queue_truncation(last, done)?;
+        self.dispatch(Drainer::Thread);
         Ok(())
     }
 
-    /// Like [`Self::cut_after`], but the caller must call [`Self::work_off`] afterwards.
-    pub(crate) fn queue_cut(&self, last: Option<LogId>, done: Done) -> Result<(), StorageError> {
+    /// Like [`Self::cut_after`], but the caller must call [`Self::dispatch`] afterwards.
+    pub(crate) fn queue_truncation(&self, last: Option<LogId>, done: Done) -> Result<(), StorageError> {
         self.queue(|state| state.truncate_after(last, done))
     }
 
@@ -210,7 +210,7 @@ impl Journal {
     /// If the journal is stopped or closed.
     pub fn attest(&self) -> Result<(), StorageError> {
         self.queue(JournalState::attest)?;
-        self.work_off(Who::Thread);
+        self.dispatch(Drainer::Thread);
         Ok(())
     }
 
@@ -218,6 +218,11 @@ impl Journal {
     #[must_use]
     pub fn first_kept(&self) -> LogEnd {
         self.shared().state.lock().index.start()
+    }
+
+    /// The end of the log before the frame at `next`, unless that frame is purged.
+    pub(crate) fn end_before(&self, next: LogIndex) -> Option<LogEnd> {
+        self.shared().state.lock().index.end_before(next)
     }
 
     /// The last appended frame, which may still be queued or already purged.
@@ -278,15 +283,15 @@ impl Journal {
         state.geometry.position(state.segments[0].number, 0)
     }
 
-    /// Enables retries: on a full disk, writes now draw on `reserve` and then wait. See [`crate::space::patience`].
-    pub(crate) fn draw_on(&self, reserve: Arc<Reserve>) {
+    /// Enables retries: on a full disk, writes now draw on `reserve` and then wait. See [`crate::space::retry`].
+    pub(crate) fn enable_retries(&self, reserve: Arc<Reserve>) {
         let shared = self.shared();
-        shared.patience.begin(reserve, shared.options.mode == JournalMode::Threaded);
+        shared.retrier.begin(reserve, shared.options.mode == JournalMode::Threaded);
     }
 
     /// The retry policy for writes in [`Self::run_in_order`] jobs.
-    pub(crate) fn patience(&self) -> Arc<Patience> {
-        self.shared().patience.clone()
+    pub(crate) fn retrier(&self) -> Arc<Retrier> {
+        self.shared().retrier.clone()
     }
 
     /// Sets whether space is short. While it is, the journal deletes surplus spare segments.
@@ -312,7 +317,7 @@ impl Journal {
     }
 
     /// An upper bound on the bytes of the frames after `last`, including pending frames.
-    pub(crate) fn bytes_behind(&self, last: Option<LogId>) -> u64 {
+    pub(crate) fn bytes_after(&self, last: Option<LogId>) -> u64 {
         self.shared().state.lock().bytes_after(last)
     }
 
@@ -325,7 +330,7 @@ impl Journal {
     /// The resource that the writer is waiting for, if any.
     #[must_use]
     pub fn waits_for(&self) -> Option<Shortage> {
-        self.shared().patience.waits_for()
+        self.shared().retrier.waits_for()
     }
 
     /// Counters and sizes.
@@ -371,7 +376,7 @@ impl JournalOwner {
             state.closing = true;
             state.drainer == Some(this_thread)
         };
-        shared.patience.end();
+        shared.retrier.end();
         shared.wake.notify_all();
         shared.spare_wake.notify_all();
         shared.progress.notify_all();

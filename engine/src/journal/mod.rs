@@ -149,10 +149,10 @@ pub use format::{
     CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, LogEnd,
     MAX_PAYLOAD_BYTES, Payload, frame_bytes,
 };
+pub(crate) use handle::Drainer;
 pub use handle::Journal;
-pub(crate) use handle::Who;
 pub use open::Scan;
-pub(crate) use reader::Waited;
+pub(crate) use reader::WaitOutcome;
 pub(crate) use scrub::BadPart;
 pub use state::{Done, InOrder, JournalStats};
 pub use survey::{FrameInfo, SegmentInfo, SpareInfo, Survey, frame_hash, frames, inspect, survey};

@@ -203,12 +203,12 @@ pub(super) fn decode(bytes: &Bytes, id: LogId, entry: &IndexEntry) -> Result<Fra
 }
 
 /// The outcome of [`Journal::wait_for`].
-pub(crate) enum Waited {
+pub(crate) enum WaitOutcome {
     /// Frames up to this index are committed and durable.
     UpTo(LogIndex),
     TimedOut,
     /// The caller cancelled the wait.
-    CalledOff,
+    Cancelled,
     /// Another journal is in use now.
     Replaced,
     /// The journal was closed or has failed.
@@ -229,35 +229,40 @@ impl Journal {
     /// Records that another journal has replaced this one.
     pub(crate) fn note_replaced(&self) {
         self.shared().state.lock().replaced = true;
-        self.wake_followers();
+        self.wake_tails();
     }
 
     /// Wakes all threads in [`Self::wait_for`].
-    pub(crate) fn wake_followers(&self) {
+    pub(crate) fn wake_tails(&self) {
         // A waiter holds the lock between checking and sleeping.
         let _state = self.shared().state.lock();
         self.shared().progress.notify_all();
     }
 
     /// Waits until the frame at `next` is committed and durable.
-    pub(crate) fn wait_for(&self, next: LogIndex, deadline: Option<Instant>, cancelled: impl Fn() -> bool) -> Waited {
+    pub(crate) fn wait_for(
+        &self,
+        next: LogIndex,
+        deadline: Option<Instant>,
+        cancelled: impl Fn() -> bool,
+    ) -> WaitOutcome {
         let shared = self.shared();
         let mut state = shared.state.lock();
         loop {
             if cancelled() {
-                return Waited::CalledOff;
+                return WaitOutcome::Cancelled;
             }
             if state.replaced {
-                return Waited::Replaced;
+                return WaitOutcome::Replaced;
             }
             if let Some(end) = last_final(&state).filter(|end| *end >= next) {
-                return Waited::UpTo(end);
+                return WaitOutcome::UpTo(end);
             }
             if let Some(error) = &state.poisoned {
-                return Waited::Ended(Some(error.clone()));
+                return WaitOutcome::Ended(Some(error.clone()));
             }
             if state.closing && !state.is_busy() {
-                return Waited::Ended(None);
+                return WaitOutcome::Ended(None);
             }
             state.waiting_tails += 1;
             let timed_out = match deadline {
@@ -269,7 +274,7 @@ impl Journal {
             };
             state.waiting_tails -= 1;
             if timed_out && last_final(&state).is_none_or(|end| end < next) {
-                return Waited::TimedOut;
+                return WaitOutcome::TimedOut;
             }
         }
     }

@@ -34,7 +34,7 @@ use crate::journal::reader::decode;
 use crate::journal::rebuild::{self, Unit, numbered};
 use crate::journal::state::{IndexEntry, JournalState};
 use crate::journal::writer::Shared;
-use crate::journal::{Journal, Who};
+use crate::journal::{Drainer, Journal};
 
 /// The result of scrubbing one run of frames.
 pub(crate) struct ScrubbedRun {
@@ -87,7 +87,7 @@ struct FailedCheck {
 
 impl Journal {
     /// Verifies about `max_bytes` of durable frames, starting at `from`. Returns `None` after the last durable frame.
-    pub(crate) fn look_at_disk(&self, from: LogIndex, max_bytes: u64) -> Result<Option<ScrubbedRun>, StorageError> {
+    pub(crate) fn scrub_from(&self, from: LogIndex, max_bytes: u64) -> Result<Option<ScrubbedRun>, StorageError> {
         let shared = self.shared();
         let Some(run) = plan(&shared.state.lock(), from, max_bytes) else { return Ok(None) };
         let aligned = run.from - run.from % BLOCK_BYTES;
@@ -103,7 +103,7 @@ impl Journal {
     }
 
     /// Finds damage in the frames and blocks within about two disk blocks of the frame at `index`.
-    pub(crate) fn look_around(&self, index: LogIndex) -> Result<Vec<BadPart>, StorageError> {
+    pub(crate) fn scrub_around(&self, index: LogIndex) -> Result<Vec<BadPart>, StorageError> {
         let state = self.shared().state.lock();
         let Some(frame) = state.index.get(index) else { return Ok(Vec::new()) };
         let (segment, _) = state.geometry.place(frame.position);
@@ -117,7 +117,7 @@ impl Journal {
         let (_, last) = (index.0..).map_while(near).last().unwrap_or((index, frame));
         drop(state);
         let bytes = last.end().0 - first.position.0 + SEGMENT_HEADER_BYTES + BLOCK_BYTES;
-        Ok(self.look_at_disk(from, bytes)?.map(|piece| piece.bad).unwrap_or_default())
+        Ok(self.scrub_from(from, bytes)?.map(|piece| piece.bad).unwrap_or_default())
     }
 }
 
@@ -270,9 +270,9 @@ fn overwrite(
     may_erase: bool,
 ) -> Result<bool, StorageError> {
     let path = segment_path(&shared.directory, segment);
-    let file = shared.patience.persist(|| shared.disk.open(&path, OpenMode::Write))?;
+    let file = shared.retrier.retry(|| shared.disk.open(&path, OpenMode::Write))?;
     let parts: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
-    let write = || shared.patience.persist(|| file.write_at(&parts, offset));
+    let write = || shared.retrier.retry(|| file.write_at(&parts, offset));
     if let Err(error) = write() {
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let mut edges = [offset, end - 1].map(|at| at - at % BLOCK_BYTES).to_vec();
@@ -284,7 +284,7 @@ fn overwrite(
             return Ok(false);
         }
         for at in edges {
-            shared.patience.persist(|| file.write_at(&[IoSlice::new(&[0; BLOCK_BYTES as usize])], at))?;
+            shared.retrier.retry(|| file.write_at(&[IoSlice::new(&[0; BLOCK_BYTES as usize])], at))?;
         }
         write()?;
     }
@@ -308,7 +308,7 @@ impl Journal {
     ///
     /// # Errors
     /// If the journal is stopped or closed. An I/O error stops it.
-    pub(crate) fn write_again(&self, frame: &Frame) -> Result<bool, StorageError> {
+    pub(crate) fn repair_frame(&self, frame: &Frame) -> Result<bool, StorageError> {
         if locate(self.shared(), frame).is_none() {
             return Ok(false);
         }
@@ -320,7 +320,7 @@ impl Journal {
         })
     }
 
-    /// Like [`Self::write_again`], for a rebuilt block or segment header.
+    /// Like [`Self::repair_frame`], for a rebuilt block or segment header.
     pub(crate) fn write_rebuilt(&self, rebuilt: Rebuilt) -> Result<bool, StorageError> {
         self.run_repair(move |shared| {
             if shared.state.lock().index.log_id(rebuilt.before.index) != Some(rebuilt.before) {
@@ -339,7 +339,7 @@ impl Journal {
         let written = Arc::new(AtomicBool::new(false));
         let (shared, result) = (self.shared().clone(), written.clone());
         let job = move || repair(&shared).map(|written| result.store(written, Ordering::Release));
-        self.run_and_wait(Box::new(job), Who::Thread)?;
+        self.run_and_wait(Box::new(job), Drainer::Thread)?;
         Ok(written.load(Ordering::Acquire))
     }
 }

@@ -15,7 +15,7 @@
 //! # A full disk
 //!
 //! The writer cannot reject frames that are already queued. If it needs a spare during a shortage, it draws on the
-//! reserve or waits, and retries ([`crate::space::patience`]). [`crate::space`] explains why that should be rare. A
+//! reserve or waits, and retries ([`crate::space::retry`]). [`crate::space`] explains why that should be rare. A
 //! spare created in advance never uses the reserve. While space is short, surplus spares are deleted.
 
 use std::collections::VecDeque;
@@ -29,7 +29,7 @@ use parking_lot::MutexGuard;
 use crate::journal::JournalMode;
 use crate::journal::format::{Geometry, segment_path, spare_number, spare_path};
 use crate::journal::writer::Shared;
-use crate::space::patience::{Patience, Shortage};
+use crate::space::retry::{Retrier, Shortage};
 
 /// The most spares to keep. It matches what one checkpoint purges: 256 MiB, plus the segments started meanwhile.
 pub(super) const KEPT_SPARES: usize = 6;
@@ -137,12 +137,12 @@ fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
     let Some(task) = shared.state.lock().spares.take_task() else { return Ok(false) };
     let (disk, directory) = (&*shared.disk, shared.directory.as_path());
     let outcome = match &task {
-        Task::Retire { segment, keep_as } => retire_file(disk, directory, *segment, *keep_as, &shared.patience),
+        Task::Retire { segment, keep_as } => retire_file(disk, directory, *segment, *keep_as, &shared.retrier),
         Task::Create { spare } => {
             let path = spare_path(directory, *spare);
             let next = |done| pace_zeroing(shared, done, may_stop);
             make_zeroed(disk, &path, shared.geometry.segment_bytes, &next).and_then(|finished| {
-                shared.patience.persist(|| disk.sync_dir(directory))?;
+                shared.retrier.retry(|| disk.sync_dir(directory))?;
                 Ok(finished.then_some(path))
             })
         }
@@ -198,15 +198,15 @@ fn retire_file(
     directory: &Path,
     segment: u64,
     keep_as: Option<u64>,
-    patience: &Patience,
+    retrier: &Retrier,
 ) -> Result<Option<PathBuf>, StorageError> {
     let path = segment_path(directory, segment);
     let kept = keep_as.map(|number| spare_path(directory, number));
     match &kept {
-        Some(spare) => patience.persist(|| disk.rename(&path, spare))?,
+        Some(spare) => retrier.retry(|| disk.rename(&path, spare))?,
         None => disk.remove_file(&path)?,
     }
-    patience.persist(|| disk.sync_dir(directory))?;
+    retrier.retry(|| disk.sync_dir(directory))?;
     Ok(kept)
 }
 
@@ -214,7 +214,7 @@ fn retire_file(
 pub(super) fn retire_now(shared: &Shared, segments: &[u64]) -> Result<(), StorageError> {
     for segment in segments.iter().rev() {
         let keep_as = shared.state.lock().spares.keep_as();
-        let kept = retire_file(&*shared.disk, &shared.directory, *segment, keep_as, &shared.patience)?;
+        let kept = retire_file(&*shared.disk, &shared.directory, *segment, keep_as, &shared.retrier)?;
         shared.state.lock().spares.ready.extend(kept);
     }
     Ok(())
@@ -230,14 +230,14 @@ pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
         if let Some(path) = state.spares.ready.pop() {
             (state.spares.wanted, state.spares.urgent) = (false, false);
             if failed {
-                shared.patience.is_over();
+                shared.retrier.succeeded();
             }
             return Ok(path);
         }
         // The failure stays recorded during the wait, so that the spare thread does not retry early.
         if let Some(error) = state.spares.create_failure.as_ref().map(|failure| failure.error.clone()) {
             let segment_bytes = shared.geometry.segment_bytes;
-            let again = MutexGuard::unlocked(&mut state, || shared.patience.may_try_again(&error, segment_bytes));
+            let again = MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, segment_bytes));
             state.spares.create_failure = None;
             if again {
                 failed = true;
@@ -320,7 +320,7 @@ pub(super) fn tidy(
     disk.sync_dir(directory)?;
     for segment in strays.iter().rev() {
         let keep_as = spares.keep_as();
-        spares.ready.extend(retire_file(disk, directory, *segment, keep_as, &Patience::default())?);
+        spares.ready.extend(retire_file(disk, directory, *segment, keep_as, &Retrier::default())?);
     }
     Ok(spares)
 }

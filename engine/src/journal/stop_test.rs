@@ -375,7 +375,7 @@ fn a_callback_that_runs_on_a_caller_may_close_the_journal() {
         closed.send(std::thread::current().id()).expect("waited for");
     });
     journal.queue_append(frames_after(end_of(&journal), 1, &[10]), callback).expect("queued");
-    journal.work_off(super::Who::Caller);
+    journal.dispatch(super::Drainer::Caller);
     assert_eq!(closer.recv().expect("the callback runs"), caller, "the caller drains the queue");
     assert!(journal.sync().is_err(), "it is closed");
     drop(journal);

@@ -39,7 +39,7 @@ use crate::journal::format::{
 };
 use crate::journal::state::{Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked};
 use crate::journal::{JournalOptions, spare};
-use crate::space::patience::Patience;
+use crate::space::retry::Retrier;
 
 /// After this long without work, the writer thread attests the end.
 const IDLE: Duration = Duration::from_millis(50);
@@ -60,7 +60,7 @@ pub(super) struct Shared {
     /// Tails wait here for committed, durable frames.
     pub progress: Condvar,
     /// Retries I/O during a shortage of space, file handles or memory. Shared with `writer`.
-    pub patience: Arc<Patience>,
+    pub retrier: Arc<Retrier>,
 }
 
 impl Shared {
@@ -247,7 +247,7 @@ pub(super) struct SegmentWriter {
     pub must_truncate: bool,
     /// The bytes from the start of the current disk block to `offset`, if cached.
     tail: Option<Vec<u8>>,
-    pub patience: Arc<Patience>,
+    pub retrier: Arc<Retrier>,
 }
 
 impl SegmentWriter {
@@ -261,8 +261,8 @@ impl SegmentWriter {
         let TruncationPoint { segment, offset, last } = *end;
         let file = disk.open(&segment_path(directory, segment), OpenMode::WriteBlocks)?;
         let attested = geometry.position(segment, offset);
-        let (number, epoch, must_truncate, tail, patience) = Default::default();
-        Ok(Self { geometry, segment, file, offset, number, epoch, attested, last, must_truncate, tail, patience })
+        let (number, epoch, must_truncate, tail, retrier) = Default::default();
+        Ok(Self { geometry, segment, file, offset, number, epoch, attested, last, must_truncate, tail, retrier })
     }
 
     /// The position up to which the journal is written and synced.
@@ -334,13 +334,13 @@ impl SegmentWriter {
         let number = self.segment + 1;
         let path = segment_path(&shared.directory, number);
         // Each step is retried separately, so a completed step is never repeated.
-        self.patience.persist(|| shared.disk.rename(&spare, &path))?;
-        self.patience.persist(|| shared.disk.sync_dir(&shared.directory))?;
-        self.file = self.patience.persist(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
+        self.retrier.retry(|| shared.disk.rename(&spare, &path))?;
+        self.retrier.retry(|| shared.disk.sync_dir(&shared.directory))?;
+        self.file = self.retrier.retry(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
         self.segment = number;
         self.offset = SEGMENT_HEADER_BYTES;
         self.tail = None;
-        let file = self.patience.persist(|| shared.disk.open(&path, OpenMode::Read))?;
+        let file = self.retrier.retry(|| shared.disk.open(&path, OpenMode::Read))?;
         Ok(Segment { number, start: self.last, file })
     }
 
@@ -372,7 +372,7 @@ impl SegmentWriter {
         let at = usize::try_from(SECOND_ATTEST_OFFSET).expect("within a block");
         let block = GroupBlock { attested, ..self.next_block(GroupKind::Attest, position) };
         header[at..at + GROUP_BLOCK_BYTES].copy_from_slice(&block.encode());
-        self.patience.persist(|| self.file.write_at(&[IoSlice::new(&header)], 0))
+        self.retrier.retry(|| self.file.write_at(&[IoSlice::new(&header)], 0))
     }
 
     fn next_block(&self, kind: GroupKind, position: JournalPosition) -> GroupBlock {
@@ -396,7 +396,7 @@ impl SegmentWriter {
         let full = end.next_multiple_of(BLOCK_BYTES).min(self.geometry.segment_bytes);
         let zeros = &PADDING[..usize::try_from(full - end).expect("less than a block")];
         let slices: Vec<IoSlice<'_>> = [before].into_iter().chain(parts).chain([zeros]).map(IoSlice::new).collect();
-        self.patience.persist(|| self.file.write_at(&slices, offset))?;
+        self.retrier.retry(|| self.file.write_at(&slices, offset))?;
         let written = &slices[..slices.len() - 1];
         self.tail = Some(last_bytes(written, usize::try_from(end % BLOCK_BYTES).expect("less than a block")));
         Ok(full - offset)
@@ -461,9 +461,9 @@ impl SegmentWriter {
         let file = if target.segment == self.segment {
             self.file.clone()
         } else {
-            self.patience.persist(|| disk.open(&path, OpenMode::WriteBlocks))?
+            self.retrier.retry(|| disk.open(&path, OpenMode::WriteBlocks))?
         };
-        self.patience.persist(|| file.write_at(&[IoSlice::new(&block.encode())], target.offset))?;
+        self.retrier.retry(|| file.write_at(&[IoSlice::new(&block.encode())], target.offset))?;
         if !options.fail_points.is_set("journal.truncation_not_synced") {
             file.sync_data()?;
         }

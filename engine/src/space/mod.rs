@@ -44,7 +44,7 @@
 //! space after all. The journal and the checkpointer then wait and retry. The frame is not acknowledged until it is
 //! written.
 
-pub(crate) mod patience;
+pub(crate) mod retry;
 
 #[cfg(test)]
 mod space_test;
@@ -155,7 +155,7 @@ impl Space {
     }
 
     /// Sets the level. `largest_bytes` is the space that the largest frame may need.
-    pub(crate) fn judge(mut self, options: &SpaceOptions, largest_bytes: u64) -> Self {
+    pub(crate) fn with_level(mut self, options: &SpaceOptions, largest_bytes: u64) -> Self {
         let mark = |bytes: u64| options.reserve_bytes.saturating_add(bytes);
         self.level = match self.room_bytes() {
             available if available < largest_bytes => SpaceLevel::Full,
@@ -245,15 +245,15 @@ impl Reserve {
     }
 
     /// Releases `bytes`, or one step if that is more, if `error` reports a full disk. Returns whether to retry.
-    pub(crate) fn relieves(&self, error: &StorageError, bytes: u64) -> bool {
+    pub(crate) fn release_for(&self, error: &StorageError, bytes: u64) -> bool {
         error.wants_space() && self.give(bytes.max(MIN_RELEASE_BYTES).max(self.wanted / 16)) > 0
     }
 
     /// Runs `call`, and retries it while the disk is full and the reserve can release space.
-    pub(crate) fn help<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
+    pub(crate) fn retry<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
         loop {
             match call() {
-                Err(error) if self.relieves(&error, 0) => {}
+                Err(error) if self.release_for(&error, 0) => {}
                 done => return done,
             }
         }

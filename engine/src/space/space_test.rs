@@ -9,7 +9,7 @@ const OPTIONS: SpaceOptions = SpaceOptions { reserve_bytes: 1000, low_bytes: 100
 
 fn level(free: u64, held: u64, needed: u64) -> SpaceLevel {
     let space = Space { free_bytes: Some(free), reserve_bytes: held, needed_bytes: needed, ..Space::default() };
-    space.judge(&OPTIONS, 300).level
+    space.with_level(&OPTIONS, 300).level
 }
 
 #[test]
@@ -22,9 +22,9 @@ fn levels_follow_the_available_space() {
     assert_eq!(level(0, 299, 0), SpaceLevel::Full);
     assert_eq!(level(0, 1000, 2000), SpaceLevel::Full);
     let unknown = Space { free_bytes: None, needed_bytes: 1 << 40, ..Space::default() };
-    assert_eq!(unknown.judge(&OPTIONS, 300).level, SpaceLevel::Normal);
+    assert_eq!(unknown.with_level(&OPTIONS, 300).level, SpaceLevel::Normal);
     let none = Space { free_bytes: Some(300), ..Space::default() };
-    assert_eq!(none.judge(&SpaceOptions::default(), 300).level, SpaceLevel::Normal);
+    assert_eq!(none.with_level(&SpaceOptions::default(), 300).level, SpaceLevel::Normal);
 }
 
 #[test]

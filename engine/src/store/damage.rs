@@ -104,7 +104,7 @@ impl Register {
     }
 
     /// Counts damage that was repaired as soon as it was found.
-    pub(crate) fn note_mended(&self, damage: &Damage) {
+    pub(crate) fn note_repaired(&self, damage: &Damage) {
         tracing::warn!(
             part = %damage.part, file = %damage.file.display(), offset = damage.offset, what = %damage.what,
             found_by = ?damage.found_by, "damage, mended"

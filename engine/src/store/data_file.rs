@@ -296,7 +296,7 @@ impl DataFile {
     }
 
     /// The expected checksum of each page.
-    pub(crate) fn sums(&self) -> &PageChecksums {
+    pub(crate) fn checksums(&self) -> &PageChecksums {
         &self.checksums
     }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use calamus_disk::ids::{Digest, LogIndex, TxnId};
 use parking_lot::Mutex;
 
+use crate::journal::LogEnd;
 use crate::store::AppliedState;
 
 const MARK_EVERY_BYTES: u64 = 1 << 20;
@@ -16,10 +17,7 @@ const MARK_EVERY_BYTES: u64 = 1 << 20;
 /// An applied state and its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mark {
-    /// The frame that comes next.
-    pub(crate) next: LogIndex,
-    /// The chain value after the frame before it.
-    pub(crate) chain: u64,
+    pub(crate) end: LogEnd,
     /// The txn id of the state.
     pub(crate) txn_id: TxnId,
     /// Its digest.
@@ -28,8 +26,7 @@ pub(crate) struct Mark {
 
 impl Mark {
     pub(crate) fn of(state: &AppliedState) -> Self {
-        let next = state.log_id.map_or(LogIndex(0), |log_id| log_id.index.next());
-        Self { next, chain: state.chain, txn_id: state.txn_id, digest: state.digest }
+        Self { end: state.log_end(), txn_id: state.txn_id, digest: state.digest }
     }
 }
 
@@ -52,12 +49,12 @@ impl Marks {
             inner.bytes_since = 0;
             let (mark, first) = state();
             inner.by_next = inner.by_next.split_off(&first);
-            inner.by_next.insert(mark.next, mark);
+            inner.by_next.insert(mark.end.next_index(), mark);
         }
     }
 
     pub(crate) fn add(&self, mark: Mark) {
-        self.0.lock().by_next.insert(mark.next, mark);
+        self.0.lock().by_next.insert(mark.end.next_index(), mark);
     }
 
     /// Drops the marks before index `first`. Returns the newest mark at or before `txn_id`, and the oldest mark.
@@ -74,7 +71,8 @@ mod tests {
     use super::*;
 
     fn mark(next: u64, txn_id: u64) -> Mark {
-        Mark { next: LogIndex(next), chain: next, txn_id: TxnId(txn_id), digest: Digest(0) }
+        let end = LogEnd { previous: Some(calamus_disk::ids::LogId::new(1, next - 1)), chain: next };
+        Mark { end, txn_id: TxnId(txn_id), digest: Digest(0) }
     }
 
     #[test]

@@ -101,7 +101,7 @@ fn read_all<T>(bytes: &[u8], read: fn(&mut FieldReader<'_>) -> Result<T, RecordE
 
 fn read_counter(reader: &mut FieldReader<'_>) -> Result<u64, RecordError> {
     let number = reader.u64()?;
-    if number < NEVER_REACHED { Ok(number) } else { reader.fail("a term, an index or a txn id out of reach") }
+    if number < NEVER_REACHED { Ok(number) } else { reader.fail("a term, an index or a txn id out of range") }
 }
 
 fn read_log_id(reader: &mut FieldReader<'_>) -> Result<Option<LogId>, RecordError> {

@@ -79,7 +79,7 @@ fn numbers_out_of_range_are_rejected() {
     let refused = |change: fn(&mut NodeMeta)| {
         let mut meta = example();
         change(&mut meta);
-        assert_eq!(NodeMeta::decode(&meta.encode()), Err("a term, an index or a txn id out of reach"));
+        assert_eq!(NodeMeta::decode(&meta.encode()), Err("a term, an index or a txn id out of range"));
     };
     refused(|meta| meta.checkpoint.log_id = Some(LogId::new(1, u64::MAX)));
     refused(|meta| meta.target.log_id = Some(LogId::new(u64::MAX, 1)));

@@ -92,7 +92,7 @@ pub(crate) use apply::image_at;
 pub use apply::{Applied, ApplyError, BatchId, Head, Published, StagedBatch, StagedState};
 pub(crate) use data_file::{DataFile, offset_of};
 pub(crate) use marks::{Mark, Marks};
-pub(crate) use new_file::{AtOnce, NewPages, NoProof, carried, digest_of_file};
+pub(crate) use new_file::{DigestError, NewPages, SyncSink, digest_of_file, verified_checksum};
 
 /// Counters since the store was opened.
 #[derive(Default, Debug)]
@@ -226,14 +226,14 @@ impl Store {
         if let Some(image) = self.versions.newest_at(number, snapshot) {
             return Ok(image.checksum());
         }
-        match self.data.sums().get(number) {
+        match self.data.checksums().get(number) {
             Some(checksum) => Ok(checksum),
             None => Ok(self.data.read(number)?.checksum()),
         }
     }
 
     /// The mapped page, if it is verified and has no versions. Never reads from disk.
-    pub(crate) fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {
+    pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         if self.versions.has_any(number) { None } else { self.data.cached_page(number) }
     }
 
@@ -385,7 +385,4 @@ impl Exclusive<'_> {
 #[doc(hidden)]
 pub mod ops {
     pub use super::record::{OperationKind, OperationView, ValueAt};
-    pub(crate) use super::record::{ValueRef, write_operation as write};
 }
-
-pub(crate) use crate::store as current;

@@ -3,7 +3,7 @@
 //! # Writing
 //!
 //! Pages are written in large pieces that bypass the page cache, either by a background thread ([`WriteBehind`]) or by
-//! the caller ([`AtOnce`]). Large *cached* writes would leave large folios that slow down later checkpoints (see
+//! the caller ([`SyncSink`]). Large *cached* writes would leave large folios that slow down later checkpoints (see
 //! [`DataFile::write_run`](crate::store::DataFile::write_run)). So without direct I/O, [`DiskFile::write_past_cache`]
 //! writes one page at a time.
 //!
@@ -64,9 +64,9 @@ impl PageSink for WriteBehind {
 }
 
 /// A sink that writes synchronously.
-pub(crate) struct AtOnce(pub(crate) Arc<dyn DiskFile>);
+pub(crate) struct SyncSink(pub(crate) Arc<dyn DiskFile>);
 
-impl PageSink for AtOnce {
+impl PageSink for SyncSink {
     fn write(&mut self, bytes: Bytes, offset: u64) -> Result<(), StorageError> {
         self.0.write_past_cache(&bytes, offset)
     }
@@ -170,7 +170,7 @@ const STOPPED: u64 = u64::MAX / 2;
 
 /// Why no digest was computed.
 #[derive(Debug)]
-pub(crate) enum NoProof {
+pub(crate) enum DigestError {
     /// A read failed.
     Storage(StorageError),
     /// Describes the first damaged page.
@@ -183,7 +183,7 @@ pub(crate) enum NoProof {
 pub(crate) type ChecksumOf<'s> = &'s (dyn Fn(PageNumber, &Page) -> Result<u64, String> + Sync);
 
 /// The page's checksum, if its content matches.
-pub(crate) fn carried(number: PageNumber, page: &Page) -> Result<u64, String> {
+pub(crate) fn verified_checksum(number: PageNumber, page: &Page) -> Result<u64, String> {
     if checksum::verify(number, page) {
         return Ok(page.checksum());
     }
@@ -196,7 +196,7 @@ pub(crate) fn digest_of_file(
     page_count: u32,
     checksum_of: ChecksumOf<'_>,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
-) -> Result<Digest, NoProof> {
+) -> Result<Digest, DigestError> {
     let next_block = AtomicU64::new(0);
     let (sender, receiver) = sync_channel(2 * READERS);
     std::thread::scope(|scope| {
@@ -211,9 +211,9 @@ pub(crate) fn digest_of_file(
         drop(receiver);
         let joined =
             readers.into_iter().map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        let digests: Vec<Result<Digest, (PageNumber, NoProof)>> = joined.collect();
+        let digests: Vec<Result<Digest, (PageNumber, DigestError)>> = joined.collect();
         if stopped {
-            return Err(NoProof::Stopped);
+            return Err(DigestError::Stopped);
         }
         let (digests, wrong): (Vec<_>, Vec<_>) = digests.into_iter().partition(Result::is_ok);
         match wrong.into_iter().filter_map(Result::err).min_by_key(|(number, _)| *number) {
@@ -230,7 +230,7 @@ fn digest_of_blocks(
     checksum_of: ChecksumOf<'_>,
     next_block: &AtomicU64,
     sender: &SyncSender<u64>,
-) -> Result<Digest, (PageNumber, NoProof)> {
+) -> Result<Digest, (PageNumber, DigestError)> {
     let mut digest = Digest::default();
     let mut buffer = vec![0; BLOCK_PAGES as usize * PAGE_BYTES];
     loop {
@@ -238,17 +238,17 @@ fn digest_of_blocks(
         let Some(first) = u32::try_from(first).ok().filter(|first| *first < page_count) else { return Ok(digest) };
         let count = u64::from(page_count - first).min(BLOCK_PAGES);
         let block = &mut buffer[..count as usize * PAGE_BYTES];
-        let stop = |number: u32, error: NoProof| {
+        let stop = |number: u32, error: DigestError| {
             next_block.store(STOPPED, Ordering::Relaxed);
             (PageNumber(number), error)
         };
         let got = file.read_past_cache(block, offset_of(PageNumber(first)));
-        let got = got.map_err(|error| stop(first, NoProof::Storage(error)))?;
+        let got = got.map_err(|error| stop(first, DigestError::Storage(error)))?;
         // Pages past the end of the file are free.
         block[got..].fill(0);
         for (number, bytes) in (first..).zip(block.as_chunks::<PAGE_BYTES>().0) {
             let sum = checksum_of(PageNumber(number), Page::from_ref(bytes));
-            let sum = sum.map_err(|what| stop(number, NoProof::Damaged(what)))?;
+            let sum = sum.map_err(|what| stop(number, DigestError::Damaged(what)))?;
             digest = digest.replace(PageNumber(number), 0, sum);
         }
         if sender.send(block.len() as u64).is_err() {

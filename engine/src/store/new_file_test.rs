@@ -28,8 +28,8 @@ fn file_of(page_count: u32) -> (SimDisk, Arc<dyn DiskFile>, Digest) {
     (disk, file, digest)
 }
 
-fn digest_of(file: &dyn DiskFile, page_count: u32) -> Result<Digest, NoProof> {
-    digest_of_file(file, page_count, &carried, &mut |_| ControlFlow::Continue(()))
+fn digest_of(file: &dyn DiskFile, page_count: u32) -> Result<Digest, DigestError> {
+    digest_of_file(file, page_count, &verified_checksum, &mut |_| ControlFlow::Continue(()))
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn the_lowest_damaged_page_is_reported() {
         }
         let error = digest_of(&*file, 1_500).expect_err("damaged");
         let first = damaged.iter().min().expect("some");
-        assert!(matches!(&error, NoProof::Damaged(what) if what.contains(&format!("page {first} "))), "{error:?}");
+        assert!(matches!(&error, DigestError::Damaged(what) if what.contains(&format!("page {first} "))), "{error:?}");
     }
 }
 
@@ -59,12 +59,12 @@ fn the_lowest_damaged_page_is_reported() {
 fn read_errors_and_cancellation_are_not_damage() {
     let (disk, file, _) = file_of(1_500);
     disk.plan(Trouble::new(Fault::FailRead).after(2));
-    assert!(matches!(digest_of(&*file, 1_500), Err(NoProof::Storage(_))));
+    assert!(matches!(digest_of(&*file, 1_500), Err(DigestError::Storage(_))));
     let mut calls = 0;
-    let stopped = digest_of_file(&*file, 1_500, &carried, &mut |_| {
+    let stopped = digest_of_file(&*file, 1_500, &verified_checksum, &mut |_| {
         calls += 1;
         if calls == 2 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    assert!(matches!(stopped, Err(NoProof::Stopped)), "{stopped:?}");
+    assert!(matches!(stopped, Err(DigestError::Stopped)), "{stopped:?}");
     assert_eq!(calls, 2);
 }

@@ -359,7 +359,7 @@ impl Record {
     /// can claim four billion pages.
     pub(crate) fn check_freed(&self, page_count: u32) -> Result<(), RecordError> {
         if self.freed.last().is_some_and(|(first, count)| u64::from(first.0) + u64::from(*count) > page_count.into()) {
-            return Err(RecordError { offset: RECORD_HEADER_BYTES, what: "a freed page behind the end of the file" });
+            return Err(RecordError { offset: RECORD_HEADER_BYTES, what: "a freed page past the end of the file" });
         }
         Ok(())
     }

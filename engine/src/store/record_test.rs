@@ -96,7 +96,7 @@ fn no_page_past_the_end_is_freed() {
         more.splice(end..end, [1 << 20, count].into_iter().flat_map(u32::to_le_bytes));
         let error = apply(&follower, more).expect_err("refused");
         assert!(
-            matches!(&error, ApplyError::Record { source, .. } if source.what.contains("a freed page behind the end")),
+            matches!(&error, ApplyError::Record { source, .. } if source.what.contains("a freed page past the end")),
             "{error}"
         );
         assert_eq!(follower.applied(), before);

@@ -65,7 +65,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::le::{u16_at, u32_at, u64_at};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
-use crate::space::patience::Shortage;
+use crate::space::retry::Shortage;
 
 const SLOT_UNIT_BYTES: u64 = 4096;
 const _: () = assert!(SLOT_UNIT_BYTES.is_multiple_of(PART_BYTES as u64));

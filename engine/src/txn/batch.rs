@@ -20,7 +20,7 @@ use super::error::BatchError;
 use super::operations::{Pending, PendingValue, PutIndex};
 use super::pages::{BatchPages, PagesMark};
 use super::trees::{OpenTrees, TreeNames};
-use crate::journal::frame::MAX_PAYLOAD_BYTES;
+use crate::journal::MAX_PAYLOAD_BYTES;
 use crate::space::Footprint;
 use crate::store::Store;
 use crate::store::record::RECORD_HEADER_BYTES;

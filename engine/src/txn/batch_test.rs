@@ -12,9 +12,9 @@ use super::trees::MAX_NAMES;
 use super::{Batch, BatchError, PAGES_PER_RECORD};
 use crate::engine::rig_test::{commit, create, identity, options};
 use crate::engine::{Engine, EngineOptions};
+use crate::journal::FRAME_HEADER_BYTES;
 use crate::journal::JournalOptions;
-use crate::journal::frame::FRAME_HEADER_BYTES;
-use crate::store::ops::{OperationKind, OperationView, ValueAt};
+use crate::store::record::{OperationKind, OperationView, ValueAt};
 use crate::tree::btree::TreeState;
 use crate::tree::page::PAGE_BYTES;
 

@@ -11,8 +11,8 @@ use super::{BatchError, DropProgress, TreeInfo};
 use crate::care::verify::check_pages;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, create};
-use crate::store::ops::{OperationKind, ValueAt};
 use crate::store::record::Record;
+use crate::store::record::{OperationKind, ValueAt};
 use crate::tree::btree::{ReadError, TreeKind};
 
 fn engine() -> Engine {

@@ -15,7 +15,7 @@ use std::ops::Bound;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::store::ops::OperationKind;
+use crate::store::record::OperationKind;
 use crate::tree::btree::{Step, is_empty_range};
 
 /// An operation of the batch. The position of its value in the record is determined when the batch is sealed.

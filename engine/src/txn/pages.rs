@@ -105,7 +105,7 @@ impl Copies {
     pub(super) fn prefetch(&self, number: PageNumber) {
         let Some(dirty) = self.dirty.get(&number) else { return };
         raw::prefetch_page(&dirty.page);
-        let base = dirty.base.as_deref().or_else(|| self.store.page_at_hand(number));
+        let base = dirty.base.as_deref().or_else(|| self.store.cached_page(number));
         if let Some(base) = base.filter(|_| !dirty.fresh) {
             raw::prefetch_page(base);
         }

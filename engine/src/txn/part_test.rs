@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::store::record::Record;
 
 type PartModel = BTreeMap<Vec<u8>, Vec<u8>>;

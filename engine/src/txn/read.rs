@@ -8,8 +8,8 @@ use super::batch::Batch;
 use super::error::BatchError;
 use super::pages::BatchPages;
 use super::trees::{self, TreeInfo};
+use crate::store::ReadersStore;
 use crate::store::View;
-use crate::store::current::ReadersStore;
 use crate::store::versions::Registration;
 use crate::tree::btree::multi::{self, Keys, ValuesCursor};
 use crate::tree::btree::{self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, TreeKind, TreeState};
@@ -258,7 +258,7 @@ impl PageSource for ReadTxn {
     }
 
     fn cached_page(&self, number: PageNumber) -> Option<&Page> {
-        self.store.page_at_hand(number)
+        self.store.cached_page(number)
     }
 }
 

@@ -32,11 +32,11 @@ use calamus_disk::ids::{Digest, PageNumber, TxnId};
 use super::batch::Batch;
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue};
-use crate::journal::frame::Payload;
-use crate::store::ops::{self, OperationKind, ValueRef};
+use crate::journal::Payload;
 use crate::store::record::{
     Counts, DIFF_HEADER_BYTES, RANGE_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
 };
+use crate::store::record::{OperationKind, ValueRef, write_operation};
 use crate::store::versions::{Image, PageHasher};
 use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
@@ -291,7 +291,7 @@ impl Batch {
         }
         for (pending, location) in self.operations.iter().zip(locations) {
             let value = Self::place_value(pending, location, &places);
-            ops::write(&mut out, pending.txn, pending.kind, pending.tree, &pending.key, &value);
+            write_operation(&mut out, pending.txn, pending.kind, pending.tree, &pending.key, &value);
         }
         let count = |length: usize| u32::try_from(length).expect("a batch is bounded in bytes");
         let counts = Counts {

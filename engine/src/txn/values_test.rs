@@ -9,8 +9,8 @@ use calamus_disk::{Disk, SimDisk};
 use super::{Batch, BatchError, DropProgress, Staged};
 use crate::database::Database;
 use crate::engine::{Engine, EngineOptions};
-use crate::store::ops::{OperationKind, ValueAt};
 use crate::store::record::Record;
+use crate::store::record::{OperationKind, ValueAt};
 use crate::tree::btree::MAX_VALUE_BYTES;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 

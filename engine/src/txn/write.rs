@@ -11,7 +11,7 @@ use super::batch::Batch;
 use super::error::BatchError;
 use super::in_place::{Reserved, WriteCursor};
 use super::operations::{Pending, PendingValue};
-use crate::store::ops::OperationKind;
+use crate::store::record::OperationKind;
 use crate::tree::btree::multi::{self, Keys};
 use crate::tree::btree::{self, Appended, MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind, TreeState};
 use crate::tree::page::PAGE_BYTES;

@@ -23,7 +23,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 use futures::future::join_all;
 use tonic::Status;

@@ -26,7 +26,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::time::Duration;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 use futures::future::join_all;
 use openraft::raft::TransferLeaderRequest;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use calamus_engine::Engine;
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
+use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

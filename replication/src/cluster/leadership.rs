@@ -13,7 +13,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use calamus_engine::ids::{LogIndex, Term};
+use calamus_disk::ids::{LogIndex, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

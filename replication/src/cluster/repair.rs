@@ -14,10 +14,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_engine::Engine;
-use calamus_engine::damage::{DamagedPart, FoundBy};
-use calamus_engine::ids::{LogId, LogIndex, PageNumber, RaftId};
-use calamus_engine::scrub::RepairError;
+use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId};
+use calamus_engine::engine::scrub::RepairError;
+use calamus_engine::replica::Engine;
+use calamus_engine::store::damage::{DamagedPart, FoundBy};
 use calamus_proto::raft::v1 as wire;
 use tokio::time::Instant;
 use tonic::Status;

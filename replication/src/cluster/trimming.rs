@@ -19,8 +19,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::ids::LogIndex;
-use calamus_engine::{Engine, SpaceLevel};
+use calamus_disk::ids::LogIndex;
+use calamus_engine::replica::{Engine, SpaceLevel};
 use tokio::sync::Notify;
 
 use crate::raft::core::Core;

@@ -31,7 +31,7 @@
 
 use std::time::Duration;
 
-use calamus_engine::{Engine, SpaceLevel};
+use calamus_engine::replica::{Engine, SpaceLevel};
 use tokio::time::Instant;
 
 use crate::raft::core::Core;

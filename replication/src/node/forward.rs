@@ -16,7 +16,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use calamus_engine::ids::{ClusterId, RaftId, Term};
+use calamus_disk::ids::{ClusterId, RaftId, Term};
 use calamus_proto::ERROR_DETAIL_METADATA;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_client::RaftClient;

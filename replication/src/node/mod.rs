@@ -20,8 +20,9 @@ mod reads_test;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use calamus_engine::ids::{RaftId, Term};
-use calamus_engine::{Engine, ReadTxn};
+use calamus_disk::ids::{RaftId, Term};
+use calamus_engine::ReadTxn;
+use calamus_engine::replica::Engine;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
@@ -84,7 +85,6 @@ impl Node {
     /// If the options are inconsistent or the log cannot be read. [`NodeError::RolledBack`] if a peer knows that the
     /// directory was rolled back.
     pub async fn start(engine: Engine, config: NodeConfig) -> Result<Self, NodeError> {
-        let config = NodeConfig { reach: config.reach.clone().with_members_at(config.members_at.clone()), ..config };
         let identity = engine.identity();
         // Opening the engine has applied every entry that the journal records as committed.
         let known_committed = engine.applied().log_id;

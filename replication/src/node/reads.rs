@@ -27,8 +27,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_engine::ids::LogId;
-use calamus_engine::{Engine, ReadTxn};
+use calamus_disk::ids::LogId;
+use calamus_engine::ReadTxn;
+use calamus_engine::replica::Engine;
 use calamus_proto::v1::{ReadPoint, SeenTxn};
 use futures::StreamExt;
 use futures::future::BoxFuture;

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::ids::LogId;
+use calamus_disk::ids::LogId;
 
 use super::reads::Reads;
 use crate::error::{Outcome, reason};

@@ -13,9 +13,9 @@
 
 use std::sync::Arc;
 
-use calamus_engine::Engine;
-use calamus_engine::ids::{LogId, LogIndex, PageNumber, RaftId};
-use calamus_engine::journal::frame::{Frame, FrameKind};
+use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId};
+use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::v1::TxnResponse;
@@ -473,7 +473,7 @@ impl ChainCheck {
     /// The chain value of `previous`, taken from this stream, the journal or the sender, in that order.
     fn chain_of(&self, previous: Option<LogId>, said: Option<u64>) -> Result<Option<u64>, Status> {
         let Some(log_id) = previous else {
-            return Ok(Some(calamus_engine::journal::frame::CHAIN_START));
+            return Ok(Some(calamus_engine::journal::CHAIN_START));
         };
         if let Some((at, chain)) = self.at
             && at == log_id

@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
-use calamus_engine::Shortage;
-use calamus_engine::damage::Damage;
-use calamus_engine::ids::LogId;
+use calamus_disk::ids::LogId;
+use calamus_engine::replica::Shortage;
+use calamus_engine::store::damage::Damage;
 use calamus_proto::v1::{Aim, NodeStatus, Position, Role, Seeding};
 use openraft::ServerState;
 

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use futures::StreamExt;
 use futures::stream::FusedStream;
 use openraft::raft::AppendEntriesRequest;

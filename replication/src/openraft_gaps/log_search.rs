@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use calamus_engine::ids::{LogId, LogIndex, RaftId, Term};
+use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

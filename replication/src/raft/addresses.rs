@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use parking_lot::Mutex;
 
 /// Expands `address` (HOST:PORT) if its name resolves to several addresses, as a Kubernetes headless service does.

@@ -11,8 +11,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::ids::{RaftId, Term};
-use calamus_engine::{Engine, Vote};
+use calamus_disk::ids::{RaftId, Term};
+use calamus_engine::replica::{Engine, Vote};
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use calamus_engine::ids::{LogId, LogIndex, RaftId, Term};
-use calamus_engine::journal::frame::Payload;
-use calamus_engine::{Engine, SpaceLevel};
+use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
+use calamus_engine::journal::Payload;
+use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_proto::raft::v1 as wire;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -3,7 +3,7 @@
 //! A heartbeat carries the leader's commit index. Once the follower has applied that index, its state is at least as
 //! recent as that heartbeat.
 
-use calamus_engine::ids::LogId;
+use calamus_disk::ids::LogId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

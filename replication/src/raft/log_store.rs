@@ -31,12 +31,10 @@ use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::Engine;
-use calamus_engine::error::StorageError;
-use calamus_engine::ids::{LogId, LogIndex};
-use calamus_engine::journal::Done;
-use calamus_engine::journal::frame::Frame;
-use calamus_engine::replica::FailPoints;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_engine::journal::{Done, Frame};
+use calamus_engine::replica::{Engine, FailPoints};
 use futures::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
@@ -376,9 +374,9 @@ mod tests {
     use std::cell::Cell;
     use std::sync::Arc;
 
-    use calamus_engine::env::RealDisk;
-    use calamus_engine::ids::PageNumber;
-    use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
+    use calamus_disk::RealDisk;
+    use calamus_disk::ids::PageNumber;
+    use calamus_engine::journal::{Frame, FrameKind, Payload};
 
     use super::*;
     use crate::tests::support;

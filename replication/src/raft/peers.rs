@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use calamus_engine::ids::{ClusterId, LogId, RaftId};
+use calamus_disk::ids::{ClusterId, LogId, RaftId};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;

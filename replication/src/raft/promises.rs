@@ -31,8 +31,8 @@
 
 use std::collections::HashMap;
 
-use calamus_engine::Vote;
-use calamus_engine::ids::{LogId, RaftId, Term};
+use calamus_disk::ids::{LogId, RaftId, Term};
+use calamus_engine::replica::Vote;
 use parking_lot::Mutex;
 
 /// The promises of one peer.

@@ -31,8 +31,8 @@
 //! real response, and `AckSkew` corrects the age that this node reports. A request that ends in this term and announces
 //! a commit in this term is always sent, because the peer needs the commit index.
 
-use calamus_engine::ids::{LogId, LogIndex, Term};
-use calamus_engine::journal::frame::FrameKind;
+use calamus_disk::ids::{LogId, LogIndex, Term};
+use calamus_engine::journal::FrameKind;
 use openraft::network::RPCTypes;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;

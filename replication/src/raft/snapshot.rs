@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::ids::{LogId, LogIndex, RaftId};
+use calamus_disk::ids::{LogId, LogIndex, RaftId};
 use calamus_proto::raft::v1 as wire;
 use openraft::errors::{RPCError, Unreachable};
 use openraft::network::RPCTypes;

@@ -15,7 +15,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use calamus_engine::{Space, SpaceLevel};
+use calamus_engine::replica::{Space, SpaceLevel};
 use parking_lot::Mutex;
 
 /// How long to pause appends to a node that rejected frames for lack of space.

@@ -25,12 +25,12 @@
 use std::io;
 use std::panic::resume_unwind;
 
-use calamus_engine::error::StorageError;
-use calamus_engine::ids::{LogId, LogIndex};
-use calamus_engine::journal::frame::{Frame, FrameKind};
-use calamus_engine::seed::VerifiedSeed;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::replica::seed::VerifiedSeed;
+use calamus_engine::replica::{Applied, AppliedState, ApplyError, Engine};
 use calamus_engine::txn::record::Record;
-use calamus_engine::{Applied, AppliedState, ApplyError, Engine};
 use futures::{Stream, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::env::{Disk, LosingDisk, RealDisk};
-use calamus_engine::ids::Term;
-use calamus_engine::offline::check_directory;
-use calamus_engine::{Engine, NodeIdentity};
+use calamus_disk::ids::Term;
+use calamus_disk::{Disk, LosingDisk, RealDisk};
+use calamus_engine::care::check_directory;
+use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_proto::v1 as proto;
 use calamus_proto::v1::{AddRequest, TxnResponse};
 use parking_lot::Mutex;

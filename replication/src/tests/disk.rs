@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::env::LosingDisk;
-use calamus_engine::ids::LogId;
+use calamus_disk::LosingDisk;
+use calamus_disk::ids::LogId;
 use calamus_engine::replica::FailPoints;
 use calamus_proto::v1::Consistency;
 use futures::FutureExt;
@@ -240,7 +240,7 @@ fn a_node_that_cannot_sync_its_data_file_stops_and_leadership_moves() {
         cluster.nodes[failed].disk.fail_data_syncs(true);
         cluster.nodes[failed].engine().checkpoint().expect_err("the data file is not synced");
         let why = retry("the consensus of the node stops", || stopped(&cluster.nodes[failed]));
-        assert!(why.contains("storage has failed") && why.contains("told to fail"), "{why}");
+        assert!(why.contains("storage has failed") && why.contains("injected sync failure"), "{why}");
         cluster.write("after", round.as_bytes());
         assert_ne!(cluster.leader_index(), failed, "another leads");
         assert_eq!(cluster.nodes[failed].get(round).as_deref(), Some(&b"y"[..]), "local reads continue");

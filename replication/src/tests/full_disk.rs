@@ -1,7 +1,7 @@
 //! Full disks: which requests succeed, which are rejected, and recovery without a restart.
 
-use calamus_engine::SpaceLevel;
-use calamus_engine::env::LosingDisk;
+use calamus_disk::LosingDisk;
+use calamus_engine::replica::SpaceLevel;
 use calamus_proto::v1::{Consistency, TxnResponse};
 
 use super::cluster::{TREE, TestCluster, TestNode, retry};

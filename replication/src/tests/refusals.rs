@@ -1,7 +1,7 @@
 //! A node rejects misaddressed and invalid messages without changing its state.
 
-use calamus_engine::ids::{ClusterId, LogId, RaftId};
-use calamus_engine::journal::frame::{CHAIN_START, Frame, FrameKind, Payload};
+use calamus_disk::ids::{ClusterId, LogId, RaftId};
+use calamus_engine::journal::{CHAIN_START, Frame, FrameKind, Payload};
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use tonic::Code;

@@ -1,6 +1,6 @@
 //! Replication across restarts, lost leaders, lagging nodes and wiped nodes.
 
-use calamus_engine::ids::Term;
+use calamus_disk::ids::Term;
 use calamus_proto::v1::Consistency;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};

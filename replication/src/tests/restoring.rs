@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use calamus_disk::{Disk, RealDisk};
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore, NewNode, RestoreOptions};
-use calamus_engine::env::{Disk, RealDisk};
 
 use super::cluster::{TestCluster, TestNode, retry};
 use super::support;

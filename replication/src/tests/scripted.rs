@@ -4,7 +4,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use calamus_engine::ids::LogId;
+use calamus_disk::ids::LogId;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_server::{Raft, RaftServer};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use calamus_engine::ids::{LogId, LogIndex};
+use calamus_disk::ids::{LogId, LogIndex};
 use tokio::runtime::Runtime;
 
 use super::cluster::{TestNode, retry};

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::Engine;
-use calamus_engine::env::{LosingDisk, RealDisk};
-use calamus_engine::ids::{LogId, LogIndex};
-use calamus_engine::journal::frame::{Frame, FrameKind};
-use calamus_engine::seed::{SeedChunk, SeedError};
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_disk::{LosingDisk, RealDisk};
+use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::replica::Engine;
+use calamus_engine::replica::seed::{SeedChunk, SeedError};
 use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 

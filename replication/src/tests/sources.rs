@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use calamus_disk::RealDisk;
+use calamus_disk::ids::{LogId, LogIndex};
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
-use calamus_engine::env::RealDisk;
-use calamus_engine::ids::{LogId, LogIndex};
 use calamus_proto::raft::v1 as wire;
 
 use super::cluster::{TestCluster, TestNode, retry};

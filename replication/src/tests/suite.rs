@@ -9,11 +9,10 @@
 use std::io;
 use std::sync::Arc;
 
-use calamus_engine::Engine;
-use calamus_engine::env::RealDisk;
-use calamus_engine::ids::{LogId, LogIndex, Term};
-use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
-use calamus_engine::replica::FailPoints;
+use calamus_disk::RealDisk;
+use calamus_disk::ids::{LogId, LogIndex, Term};
+use calamus_engine::journal::{Frame, FrameKind, Payload};
+use calamus_engine::replica::{Engine, FailPoints};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};

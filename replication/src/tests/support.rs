@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::Disk;
-use calamus_engine::ids::{ClusterId, DatabaseId, RaftId};
-use calamus_engine::{Engine, EngineOptions, NodeIdentity};
+use calamus_disk::Disk;
+use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
+use calamus_engine::EngineOptions;
+use calamus_engine::replica::{Engine, NodeIdentity};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xca1a);
 pub(crate) const DATABASE: DatabaseId = DatabaseId(0xdb);

@@ -1,6 +1,6 @@
 //! A node votes once per term, even across a power loss.
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 

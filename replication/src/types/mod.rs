@@ -13,9 +13,9 @@ pub mod codec;
 
 use std::fmt;
 
-use calamus_engine::Vote;
-use calamus_engine::ids::{ClusterId, LogId, LogIndex, RaftId, Term};
-use calamus_engine::journal::frame::{Frame, FrameError, FrameHeader, FrameKind, Payload};
+use calamus_disk::ids::{ClusterId, LogId, LogIndex, RaftId, Term};
+use calamus_engine::journal::{Frame, FrameError, FrameHeader, FrameKind, Payload};
+use calamus_engine::replica::Vote;
 use calamus_proto::raft::v1 as wire;
 use openraft::entry::{EntryPayload, RaftEntry};
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime, leader_id_std};

@@ -80,7 +80,7 @@ impl ClientArgs {
         let new_file = options.topology_file.clone().filter(|file| !file.exists());
         let is_decided = options.topology_file.is_some() && new_file.is_none();
         let client =
-            Client::connect_and_tell(self.endpoints.iter().map(Endpoint::as_str), options, report_waiting).await;
+            Client::connect_and_report(self.endpoints.iter().map(Endpoint::as_str), options, report_waiting).await;
         let client = client.map_err(|error| not_connected(&error))?;
         let Some(others) = client.other_clusters().filter(|_| !is_decided) else { return Ok(client) };
         // Remove the topology file that was just created, or it would select a cluster on the next attempt.

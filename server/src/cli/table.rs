@@ -1,6 +1,6 @@
 //! Tables and value formatting for command output.
 
-use calamus_engine::LogId;
+use calamus_engine::replica::LogId;
 use calamus_proto::v1::{Position, Role};
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::{Value, json};

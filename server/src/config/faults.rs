@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::env::{Disk, LosingDisk, RealDisk};
+use calamus_disk::{Disk, LosingDisk, RealDisk};
 
 use crate::failure::Failure;
 

@@ -25,7 +25,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::Error;
 
-use crate::backup::place::PlaceUrl;
+use crate::backup::targets::PlaceUrl;
 use crate::config::node_name;
 use crate::failure::Failure;
 

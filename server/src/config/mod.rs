@@ -12,15 +12,15 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use calamus_engine::SpaceOptions;
+use calamus_engine::replica::SpaceOptions;
 use calamus_proto::v1::Aim;
-use calamus_replication::network::reach::Reach;
+use calamus_replication::options::Reach;
 use clap::builder::{FalseyValueParser, Resettable};
 use clap::{Arg, ArgAction, Args, Command, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::seeding::SeedWish;
+use crate::seeding::PreferredSource;
 pub use endpoint::Endpoint;
 pub(crate) use endpoint::EndpointList;
 
@@ -84,7 +84,7 @@ pub struct NodeConfig {
     /// One of `any` (the follower that lags least), `leader`, `node:NAME`, `backup:TARGET` (the newest backups in a
     /// target from --config) or `backup:PLACE` (a directory or bucket). If the source fails, another node is used.
     #[arg(long, env = "CALAMUS_SEED_FROM", value_name = "WHAT")]
-    pub seed_from: Option<SeedWish>,
+    pub seed_from: Option<PreferredSource>,
     /// The total rate at which this node seeds other nodes, in MiB per second; 0 means no limit.
     #[arg(long, env = "CALAMUS_SEED_MIB_S", default_value_t = 0, value_name = "MIB")]
     pub seed_mib_s: u32,

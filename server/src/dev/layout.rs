@@ -3,8 +3,8 @@
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use calamus_engine::Engine;
-use calamus_engine::env::{Disk, RealDisk};
+use calamus_disk::{Disk, RealDisk};
+use calamus_engine::replica::Engine;
 use calamus_harness::ports::free_address;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use calamus_engine::env::{Disk, RealDisk};
+use calamus_disk::{Disk, RealDisk};
 use calamus_harness::Wait;
 use calamus_proto::v1::{FreezeRequest, NodeStatus, Role};
 use futures::future::join_all;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use calamus_engine::backup::{RealSurroundings, Surroundings};
+use calamus_engine::backup::{Clock, SystemClock};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Delete, Operation, Put, TxnRequest};
 use calamus_replication::{Leadership, Node};
@@ -173,9 +173,9 @@ fn set_back_from(node: &Node) -> Option<u64> {
 
 /// The clock for this node's backups, based on [`now_micros`].
 #[derive(Default)]
-pub(crate) struct BackupClock(RealSurroundings);
+pub(crate) struct BackupClock(SystemClock);
 
-impl Surroundings for BackupClock {
+impl Clock for BackupClock {
     fn elapsed(&self) -> Duration {
         self.0.elapsed()
     }

@@ -19,9 +19,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::Engine;
-use calamus_engine::env::{Disk, OpenMode};
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, OpenMode};
+use calamus_engine::replica::Engine;
 use rustix::io::Errno;
 use tracing::{info, warn};
 
@@ -198,7 +198,7 @@ fn program() -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use calamus_engine::env::{Fault, SimDisk, Trouble};
+    use calamus_disk::{Fault, SimDisk, Trouble};
 
     use super::*;
 

@@ -30,7 +30,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use calamus_engine::ids::ClusterId;
+use calamus_disk::ids::ClusterId;
 use calamus_proto::CLUSTER_METADATA;
 use calamus_replication::error::{TxnError, reason};
 use futures::Stream;

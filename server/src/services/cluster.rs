@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::backup::schedule;
 use crate::peer::{self, FORWARDED_METADATA, mark_forwarded};
-use crate::seeding::{SeedWish, Wishes};
+use crate::seeding::{PreferredSource, SeedPreference};
 use crate::services::status::{of_node_error, with_detail};
 
 /// The timeout for another node's status. A hung node must not block the status of the whole cluster.
@@ -31,7 +31,7 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct ClusterService {
     pub node: Node,
     /// Stores the preferred seeding source.
-    pub wishes: Wishes,
+    pub wishes: SeedPreference,
 }
 
 /// Calls `Node::$call` locally, and forwards the request if another node is the leader.
@@ -120,8 +120,8 @@ impl Cluster for ClusterService {
     }
 
     async fn seed_from(&self, request: Request<SeedFromRequest>) -> Result<Response<SeedFromResponse>, Status> {
-        let wish: SeedWish = request.into_inner().from.parse().map_err(Status::invalid_argument)?;
-        if let SeedWish::Place(place) = &wish {
+        let wish: PreferredSource = request.into_inner().from.parse().map_err(Status::invalid_argument)?;
+        if let PreferredSource::Place(place) = &wish {
             return Err(Status::invalid_argument(format!(
                 "{place} is a location: use backup:TARGET with a target from this node's configuration, or pass it to \
                  `calamus serve --seed-from`"

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
-use calamus_engine::btree::ReadError;
+use calamus_engine::tree::btree::ReadError;
 use calamus_proto::v1::kv_server::Kv;
 use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
@@ -12,7 +12,7 @@ use calamus_proto::v1::{
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::execute::range::KeyRange;
+use calamus_replication::leader::execute::range::KeyRange;
 use tonic::{Request, Response, Status};
 
 use super::{read_pool, scan};

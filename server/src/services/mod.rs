@@ -41,7 +41,7 @@ use tonic::service::Routes;
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::config::faults;
-use crate::seeding::Wishes;
+use crate::seeding::SeedPreference;
 use crate::watch::Watches;
 pub use health::Health;
 
@@ -50,7 +50,7 @@ pub async fn routes(
     node: &Node,
     targets: Targets,
     runs: Runs,
-    wishes: Wishes,
+    wishes: SeedPreference,
 ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
     let (reporter, health_server) = tonic_health::server::health_reporter();
     let health = Health::new(reporter).await;

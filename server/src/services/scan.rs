@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
-use calamus_engine::btree::{Cursor, ReadError};
+use calamus_engine::tree::btree::{Cursor, ReadError};
 use calamus_proto::v1::{Entry, ReadPoint, ScanRequest, ScanResponse};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::execute::range::KeyRange;
-use calamus_replication::execute::validate::{self, Limits};
+use calamus_replication::leader::execute::range::KeyRange;
+use calamus_replication::leader::execute::validate::{self, Limits};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;

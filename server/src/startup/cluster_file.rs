@@ -9,12 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::NodeIdentity;
-use calamus_engine::checkpoint::meta::{NodeMeta, SLOT_BYTES};
-use calamus_engine::env::Disk;
-use calamus_engine::error::StorageError;
-use calamus_engine::ids::{ClusterId, RaftId};
-use calamus_engine::slots::SlotFile;
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{ClusterId, RaftId};
+use calamus_engine::replica::NodeIdentity;
+use calamus_engine::store::meta::{NodeMeta, SLOT_BYTES};
+use calamus_engine::store::slots::SlotFile;
 use calamus_proto::v1::Aim;
 use calamus_replication::Node;
 use serde::{Deserialize, Serialize};

@@ -11,9 +11,9 @@
 
 use std::path::Path;
 
-use calamus_engine::Engine;
-use calamus_engine::env::{Disk, belongs_to_file_system};
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, belongs_to_file_system};
+use calamus_engine::replica::Engine;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::env::Disk;
-use calamus_engine::ids::ClusterId;
-use calamus_engine::{Engine, NodeIdentity};
+use calamus_disk::Disk;
+use calamus_disk::ids::ClusterId;
+use calamus_engine::replica::{Engine, NodeIdentity};
 use tracing::{info, warn};
 
 use super::first_start::{FirstStart, How};

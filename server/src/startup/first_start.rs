@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use calamus_engine::env::Disk;
-use calamus_engine::error::StorageError;
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use super::small_file;

@@ -24,8 +24,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use calamus_engine::env::Disk;
-use calamus_engine::error::StorageError;
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use super::small_file;
@@ -111,7 +111,7 @@ pub fn remember(disk: &dyn Disk, directory: &Path) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use calamus_engine::env::RealDisk;
+    use calamus_disk::RealDisk;
 
     #[test]
     fn a_renamed_or_modified_directory_is_accepted_and_a_copy_is_rejected() {

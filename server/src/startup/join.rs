@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use calamus_engine::ids::ClusterId;
+use calamus_disk::ids::ClusterId;
 use calamus_proto::v1::{AddRequest, NodeStatus, StatusResponse};
-use calamus_replication::network::names::places_behind;
+use calamus_replication::raft::addresses::resolve_all;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tonic::Code;
@@ -97,7 +97,7 @@ async fn query_hosts(
 ) -> Result<(Vec<HostResponse>, Vec<String>), Failure> {
     let until = Instant::now() + timeout;
     loop {
-        let places = join_all(hosts.iter().map(|host| places_behind(host, RESPONSE_TIMEOUT))).await.concat();
+        let places = join_all(hosts.iter().map(|host| resolve_all(host, RESPONSE_TIMEOUT))).await.concat();
         let asked = places.iter().map(|host| async move { (host, peer::status(host, true, RESPONSE_TIMEOUT).await) });
         let (mut found, mut silent) = (Vec::new(), Vec::new());
         for (host, answer) in join_all(asked).await {

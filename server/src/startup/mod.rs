@@ -28,9 +28,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::env::Disk;
-use calamus_engine::ids::{ClusterId, DatabaseId, RaftId};
-use calamus_engine::{Engine, EngineOptions, NodeIdentity};
+use calamus_disk::Disk;
+use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
+use calamus_engine::EngineOptions;
+use calamus_engine::replica::{Engine, NodeIdentity};
 use tracing::info;
 
 #[doc(hidden)]

@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use calamus_engine::error::StorageError;
-use calamus_engine::{ApplyError, OpenError};
+use calamus_disk::error::StorageError;
+use calamus_engine::OpenError;
+use calamus_engine::replica::ApplyError;
 
 use crate::failure::Failure;
 use crate::serve::PID_FILE;

@@ -37,9 +37,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use calamus_engine::OpenError;
-use calamus_engine::env::Disk;
-use calamus_engine::error::StorageError;
 use calamus_proto::v1::{NodeStatus, Position};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -295,7 +295,7 @@ fn check_member(known: &ClusterFile, others: &Joined) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use calamus_engine::env::RealDisk;
+    use calamus_disk::RealDisk;
 
     use super::*;
 

@@ -6,8 +6,8 @@
 use std::io::IoSlice;
 use std::path::Path;
 
-use calamus_engine::env::{Disk, OpenMode};
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, OpenMode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

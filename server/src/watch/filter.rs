@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use calamus_engine::feed::{Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds as Bounds};
+use calamus_engine::replica::feed::{Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds as Bounds};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
     DeleteChange, DeleteRangeChange, KeyBounds, PutChange, TreeCreated, TreeDropped, TreeRenamed, ValueChange,
     ValuesRemoved, WatchChange, WatchTransaction,
 };
-use calamus_replication::execute::range::KeyRange;
+use calamus_replication::leader::execute::range::KeyRange;
 use prost::Message;
 
 /// The size limit for a message with several changes. The margin keeps the whole message below the client's limit. A

@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::feed::{FeedError, FeedPlace, FrameChanges};
-use calamus_engine::{Engine, Timeline, TxnId};
+use calamus_engine::TxnId;
+use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
+use calamus_engine::replica::{Engine, Timeline};
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
@@ -14,8 +15,8 @@ use calamus_proto::v1::{
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::execute::range::KeyRange;
-use calamus_replication::execute::validate;
+use calamus_replication::leader::execute::range::KeyRange;
+use calamus_replication::leader::execute::validate;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;

@@ -10,8 +10,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
-use calamus_engine::feed::FrameChanges;
-use calamus_engine::{Engine, JournalTail, LogId, LogIndex, TailCloser, TailError};
+use calamus_engine::replica::feed::FrameChanges;
+use calamus_engine::replica::{Engine, JournalTail, LogId, LogIndex, TailCloser, TailError};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{debug, warn};

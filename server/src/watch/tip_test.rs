@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use calamus_engine::env::SimDisk;
+use calamus_disk::SimDisk;
 use calamus_engine::{Database, EngineOptions};
 
 use super::*;

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::s3::{BUCKET, S3Server, Wrong};
+use calamus_disk::{Disk, RealDisk};
 use calamus_engine::backup::{
     BackupOptions, BackupProgress, BackupStore, Backups, DirectoryStore, NewNode, RestoreOptions, StoreError,
 };
-use calamus_engine::env::{Disk, RealDisk};
-use calamus_engine::offline::check_directory;
+use calamus_engine::care::check_directory;
 use calamus_engine::{Database, EngineOptions};
-use calamus_server::backup::object::{BucketStore, PIECE_BYTES, Patience};
+use calamus_server::backup::object::{BucketStore, PIECE_BYTES, RetryPolicy};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
-const QUICK: Patience = Patience { retries: 8, first_wait: Duration::from_millis(1) };
+const QUICK: RetryPolicy = RetryPolicy { retries: 8, first_wait: Duration::from_millis(1) };
 
 fn bucket(server: &S3Server, prefix: &str) -> BucketStore {
     BucketStore::with(server.builder(), BUCKET, prefix, QUICK).expect("the server is described")
@@ -176,7 +176,7 @@ fn backups_get_through_answers_that_fail_and_connections_that_break() {
 #[test]
 fn a_service_that_only_fails_is_an_error_that_names_it() {
     let server = S3Server::start(1);
-    let patience = Patience { retries: 2, first_wait: Duration::from_millis(1) };
+    let patience = RetryPolicy { retries: 2, first_wait: Duration::from_millis(1) };
     let store = BucketStore::with(server.builder(), BUCKET, "a", patience).unwrap();
     server.go_wrong(100);
     let errors = [

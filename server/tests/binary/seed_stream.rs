@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use calamus_engine::page::PAGE_BYTES;
-use calamus_engine::{CHAIN_START, Frame, FrameHeader, FrameKind};
+use calamus_engine::replica::{CHAIN_START, Frame, FrameHeader, FrameKind};
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::backup_stream_chunk::Chunk;

@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use calamus_engine::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
+use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 use calamus_engine::txn::ops::{OperationKind, OperationView, ValueAt};
 use calamus_engine::txn::record::Record;
 use calamus_engine::{TreeKind, TxnId};

@@ -18,9 +18,10 @@ pub mod promise;
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use calamus_engine::ids::{ClusterId, RaftId};
+use calamus_disk::ids::{ClusterId, RaftId};
+use calamus_engine::EngineOptions;
 use calamus_engine::journal::JournalMode;
-use calamus_engine::{EngineOptions, NodeIdentity};
+use calamus_engine::replica::NodeIdentity;
 
 /// A failed call, or a difference from the model. It is expected only after an injected fault.
 #[derive(Clone, Debug)]

@@ -4,12 +4,11 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
-use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use calamus_engine::ids::{DatabaseId, LogId, LogIndex, TxnId};
-use calamus_engine::journal::CHAIN_START;
-use calamus_engine::journal::Done;
-use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
-use calamus_engine::{Applied, Batch, BatchError, Engine, EngineOptions, Published, ReadTxn, StorageError, Vote};
+use calamus_disk::ids::{DatabaseId, LogId, LogIndex, TxnId};
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
+use calamus_engine::journal::{CHAIN_START, Done, Frame, FrameKind, Payload};
+use calamus_engine::replica::{Applied, Engine, Published, Vote};
+use calamus_engine::{Batch, BatchError, EngineOptions, ReadTxn, StorageError};
 use parking_lot::Mutex;
 use rand::Rng;
 

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use calamus_engine::Vote;
-use calamus_engine::env::{CrashChoice, SimDisk};
-use calamus_engine::ids::{LogIndex, RaftId, Term};
-use calamus_engine::journal::frame::FrameKind;
-use calamus_engine::seed::{SeedChunk, VerifiedSeed};
+use calamus_disk::ids::{LogIndex, RaftId, Term};
+use calamus_disk::{CrashChoice, SimDisk};
+use calamus_engine::journal::FrameKind;
+use calamus_engine::replica::Vote;
+use calamus_engine::replica::seed::{SeedChunk, VerifiedSeed};
 
 use super::node::Node;
 use super::promise::PermittedLog;
@@ -275,7 +275,7 @@ impl Pair {
         }
         for node in &mut self.nodes {
             node.close();
-            let report = calamus_engine::offline::check_directory(&node.disk, &node.directory, &mut |_| {})
+            let report = calamus_engine::care::check_directory(&node.disk, &node.directory, &mut |_| {})
                 .map_err(failed("check the directory"))?;
             if !report.is_clean() {
                 return Err(wrong(format!("the directory is not clean: {report:?}")));

@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::Disk;
-use calamus_engine::ids::LogIndex;
-use calamus_engine::verify::check_pages;
-use calamus_engine::{Engine, EngineOptions, Vote};
+use calamus_disk::Disk;
+use calamus_disk::ids::LogIndex;
+use calamus_engine::EngineOptions;
+use calamus_engine::care::verify::check_pages;
+use calamus_engine::replica::{Engine, Vote};
 
 use super::{Failure, failed, wrong};
 use crate::oracle::{Entry, State, common, state_at};

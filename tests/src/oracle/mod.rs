@@ -12,8 +12,8 @@ use std::error::Error;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use calamus_engine::ids::{LogId, TxnId};
-use calamus_engine::journal::frame::{Frame, FrameKind};
+use calamus_disk::ids::{LogId, TxnId};
+use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::{ReadTxn, TreeKind};
 
 /// The expected content of a key.

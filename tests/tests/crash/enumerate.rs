@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::sim::SECTOR_BYTES;
-use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use calamus_engine::replica::FailPoints;
-use calamus_engine::{Engine, EngineOptions};
+use calamus_disk::sim::SECTOR_BYTES;
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
+use calamus_engine::EngineOptions;
+use calamus_engine::replica::{Engine, FailPoints};
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::promise::Promise;

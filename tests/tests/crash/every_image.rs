@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use calamus_engine::env::sim::{LARGE_SECTOR_BYTES, SECTOR_BYTES};
+use calamus_disk::sim::{LARGE_SECTOR_BYTES, SECTOR_BYTES};
 use calamus_engine::replica::FailPoints;
 use calamus_tests::engine_driver::env_number;
 use parking_lot::Mutex;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use calamus_engine::env::{CrashChoice, SimDisk};
+use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::journal::JournalMode;
 use calamus_engine::replica::FailPoints;
 use calamus_tests::engine_driver::node::Node;
@@ -62,7 +62,7 @@ fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Failure>
     node.engine().append(frames, Box::new(|_| ())).map_err(failed("append"))?;
     node.apply(2)?;
     // Once the journal thread is blocked at the gate, any queued job must be the checkpoint's sync.
-    gate.wait_for_somebody();
+    gate.wait_for_arrival();
     let engine = node.engine().clone();
     let checkpoint = std::thread::spawn(move || engine.checkpoint());
     while node.engine().status().queued_jobs == 0 && !checkpoint.is_finished() {

@@ -3,12 +3,11 @@
 
 use std::sync::Arc;
 
-use calamus_engine::Vote;
-use calamus_engine::env::sim::{Call, LARGE_SECTOR_BYTES, SECTOR_BYTES};
-use calamus_engine::env::{CrashChoice, Fault, SimDisk, Trouble};
-use calamus_engine::ids::{RaftId, Term};
-use calamus_engine::journal::frame::FrameKind;
-use calamus_engine::replica::FailPoints;
+use calamus_disk::ids::{RaftId, Term};
+use calamus_disk::sim::{Call, LARGE_SECTOR_BYTES, SECTOR_BYTES};
+use calamus_disk::{CrashChoice, Fault, SimDisk, Trouble};
+use calamus_engine::journal::FrameKind;
+use calamus_engine::replica::{FailPoints, Vote};
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::promise::Promise;
@@ -186,7 +185,7 @@ fn a_stalled_checkpoint_blocks_neither_commits_nor_readers() {
     let stall = sim.stall(Call::Sync, "data");
     let engine = node.engine().clone();
     let checkpoint = std::thread::spawn(move || engine.checkpoint());
-    stall.wait_for_somebody();
+    stall.wait_for_arrival();
     append(node).expect("the journal is another file");
     node.check().expect("readers see the state");
     let image = sim.crash(CrashChoice::LoseAll);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use calamus_engine::env::SimDisk;
-use calamus_engine::env::sim::PendingOperation;
+use calamus_disk::SimDisk;
+use calamus_disk::sim::PendingOperation;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::{CrashChoice, SimDisk};
+use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::replica::FailPoints;
 use calamus_tests::engine_driver::caught;
 use calamus_tests::engine_driver::node::Node;

@@ -6,9 +6,9 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use calamus_engine::replica::FailPoints;
-use calamus_engine::{Engine, EngineOptions};
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
+use calamus_engine::EngineOptions;
+use calamus_engine::replica::{Engine, FailPoints};
 use calamus_tests::engine_driver::node::{Node, read_file};
 use calamus_tests::engine_driver::{Failure, failed};
 use calamus_tests::oracle::Entry;

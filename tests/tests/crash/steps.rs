@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use calamus_engine::env::FileClass;
+use calamus_disk::FileClass;
 
 /// Follows the operations of a disk.
 #[derive(Default)]

@@ -1,8 +1,9 @@
 //! Short workloads that together cover every kind of disk write. Frames fit a segment of 64 KiB.
 
-use calamus_engine::ids::{RaftId, Term};
-use calamus_engine::journal::frame::FrameKind;
-use calamus_engine::{TreeKind, Vote};
+use calamus_disk::ids::{RaftId, Term};
+use calamus_engine::TreeKind;
+use calamus_engine::journal::FrameKind;
+use calamus_engine::replica::Vote;
 use calamus_tests::engine_driver::Failure;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::oracle::generator::{multi_key, multi_value, on_tree, put_all};

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
+use calamus_disk::ids::{DatabaseId, LogId, LogIndex, RaftId, Term, TxnId};
+use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 use calamus_engine::engine::Vote;
-use calamus_engine::env::{CrashChoice, Disk, OpenMode, SimDisk};
-use calamus_engine::ids::{DatabaseId, LogId, LogIndex, RaftId, Term, TxnId};
-use calamus_engine::journal::JournalMode;
-use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
-use calamus_engine::{Batch, BatchError, Engine, EngineOptions, ReadError, ReadTxn, TreeKind, ValuesCursor};
+use calamus_engine::journal::{Frame, FrameKind, JournalMode, Payload};
+use calamus_engine::replica::Engine;
+use calamus_engine::tree::ValuesCursor;
+use calamus_engine::{Batch, BatchError, EngineOptions, ReadError, ReadTxn, TreeKind};
 use calamus_tests::engine_driver::identity;
 
 /// The path of the node on its disk.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
-use calamus_engine::env::{Disk, FileClass, OpenMode, SimDisk};
+use calamus_disk::{Disk, FileClass, OpenMode, SimDisk};
 use rand::prelude::*;
 
 use super::base::Base;

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use calamus_engine::env::CrashChoice;
+use calamus_disk::CrashChoice;
 use calamus_tests::engine_driver::env_number;
 use parking_lot::Mutex;
 use rand::prelude::*;
@@ -89,7 +89,7 @@ fn silent_data_loss_fails_the_test() {
         other.contents.remove("small");
         assert!(verdict_of(&other).is_err_and(|what| what.contains("the trees are")));
         let contents = base_contents(&other);
-        let vote = other.vote.map(|vote| calamus_engine::Vote { term: vote.term.next(), ..vote });
+        let vote = other.vote.map(|vote| calamus_engine::replica::Vote { term: vote.term.next(), ..vote });
         let forgetful = Base { contents, vote, ..other };
         assert!(verdict_of(&forgetful).is_err_and(|what| what.contains("the vote is")));
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use calamus_engine::env::FileClass;
+use calamus_disk::FileClass;
 
 use super::change::Change;
 use super::verdict::{Outcome, VERDICTS, Verdict};

@@ -5,11 +5,12 @@ use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 
-use calamus_engine::env::{CrashChoice, SimDisk};
-use calamus_engine::ids::{LogId, RaftId, Term, TxnId};
-use calamus_engine::journal::frame::{Frame, FrameKind};
-use calamus_engine::offline::check_directory;
-use calamus_engine::{Batch, BatchError, Engine, ReadTxn, TreeInfo, TreeKind};
+use calamus_disk::ids::{LogId, RaftId, Term, TxnId};
+use calamus_disk::{CrashChoice, SimDisk};
+use calamus_engine::care::check_directory;
+use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::replica::Engine;
+use calamus_engine::{Batch, BatchError, ReadTxn, TreeInfo, TreeKind};
 
 use super::base::{Base, Contents, contents, directory, open, shared};
 
@@ -67,7 +68,7 @@ pub fn classify(base: &Base, disk: &SimDisk, may_be_stale: bool) -> Result<Outco
     let copy = || disk.crash(CrashChoice::KeepAll);
     let checked = caught(|| check_directory(&shared(&copy()), directory(), &mut |_| {}));
     let checked = checked.map_err(|panic| format!("the check panics: {panic}"))?;
-    let sound = checked.as_ref().is_ok_and(calamus_engine::offline::DirectoryReport::is_clean);
+    let sound = checked.as_ref().is_ok_and(calamus_engine::care::DirectoryReport::is_clean);
     let live = copy();
     let opened = caught(|| open(&live)).map_err(|panic| format!("opening panics: {panic}"))?;
     let without_assertion = |verdict| Ok(Outcome { verdict, asserted: None });
@@ -176,7 +177,7 @@ fn difference(expected: &Contents, found: &Contents) -> Option<String> {
 
 /// Reports a lost vote. Losing only its `committed` flag is safe, because the node still cannot vote for another.
 fn vote_lost(base: &Base, engine: &Engine) -> Option<String> {
-    let who = |vote: Option<calamus_engine::Vote>| vote.map(|vote| (vote.term, vote.node));
+    let who = |vote: Option<calamus_engine::replica::Vote>| vote.map(|vote| (vote.term, vote.node));
     let (found, expected): (Option<(Term, Option<RaftId>)>, _) = (who(engine.vote()), who(base.vote));
     (found != expected).then(|| format!("the vote is {found:?}, not {expected:?}"))
 }

@@ -30,7 +30,7 @@ async fn a_node_whose_disk_fails_before_it_is_ready_says_so_once_and_takes_the_s
     // Not earlier: a node that cannot even write its `pid` ends at once, and rightly.
     until("the node listens", LIMIT, async || said().contains(" listens on ").then_some(())).await;
     std::fs::write(&control, "fail_syncs\n").expect("a file can be written");
-    until("the disk fails", LIMIT, async || said().contains("the fault door changes").then_some(())).await;
+    until("the disk fails", LIMIT, async || said().contains("the injected disk faults changed").then_some(())).await;
     // Alone it is never ready and writes nothing; with another one there is a vote to write.
     cluster.restart(1);
     until("the consensus has stopped", LIMIT, async || said().contains("has stopped").then_some(())).await;

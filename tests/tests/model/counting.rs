@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use calamus_engine::env::{BLOCK_BYTES, Count, CountingDisk, Disk, DiskCounts, RealDisk};
-use calamus_engine::ids::{LogId, LogIndex};
-use calamus_engine::journal::frame::{Frame, FrameKind};
-use calamus_engine::journal::{CHAIN_START, JournalMode};
-use calamus_engine::{Batch, Database, Engine, EngineOptions};
+use calamus_disk::ids::{LogId, LogIndex};
+use calamus_disk::{BLOCK_BYTES, Count, CountingDisk, Disk, DiskCounts, RealDisk};
+use calamus_engine::journal::{CHAIN_START, Frame, FrameKind, JournalMode};
+use calamus_engine::replica::Engine;
+use calamus_engine::{Batch, Database, EngineOptions};
 use calamus_tests::boundary_disk::BoundaryDisk;
 use calamus_tests::engine_driver::node::DATABASE;
 use calamus_tests::engine_driver::{identity, small_options};
@@ -183,7 +183,7 @@ fn transactions_that_wait_while_a_sync_runs_share_the_next_one() {
     let (ran, has_run) = mpsc::channel();
     std::thread::scope(|scope| {
         let leader = scope.spawn(|| database.write(|txn| txn.put("t", b"leader", b"")).expect("committed"));
-        gate.wait_for_somebody();
+        gate.wait_for_arrival();
         let waiting: Vec<_> = (0..WAITING)
             .map(|number| {
                 let (database, ran) = (&database, ran.clone());

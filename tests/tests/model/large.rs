@@ -1,6 +1,6 @@
 //! The size limits of keys and values.
 
-use calamus_engine::env::{CrashChoice, SimDisk};
+use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::{BatchError, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;

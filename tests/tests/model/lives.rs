@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::sim::{LARGE_SECTOR_BYTES, SECTOR_BYTES};
-use calamus_engine::env::{CrashChoice, RealDisk, SimDisk};
-use calamus_engine::journal::frame::FrameKind;
+use calamus_disk::sim::{LARGE_SECTOR_BYTES, SECTOR_BYTES};
+use calamus_disk::{CrashChoice, RealDisk, SimDisk};
+use calamus_engine::journal::FrameKind;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::{Failure, caught, env_number, small_options};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
-use calamus_engine::btree::Value;
-use calamus_engine::env::RealDisk;
+use calamus_disk::RealDisk;
 use calamus_engine::replica::FailPoints;
+use calamus_engine::tree::btree::Value;
 use calamus_engine::{Database, EngineOptions, ReadTxn};
 
 const TREE: &str = "steady";

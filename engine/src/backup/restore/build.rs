@@ -42,7 +42,7 @@ use crate::journal::LogEnd;
 use crate::replica::seed::StateTracker;
 use crate::store::meta::{NodeMeta, SLOT_BYTES};
 use crate::store::slots::SlotFile;
-use crate::store::{DataFile, NewPages, NoProof, carried, digest_of_file, offset_of};
+use crate::store::{DataFile, DigestError, NewPages, digest_of_file, offset_of, verified_checksum};
 use crate::tree::page::superblock::Superblock;
 
 const MARKER: &str = "restoring";
@@ -152,12 +152,12 @@ impl<'d> Destination<'d> {
         meter.add_total(offset_of(PageNumber(superblock.page_count)));
         let mut report =
             |bytes| meter.moved(Stage::Verify, bytes).map_or(ControlFlow::Break(()), ControlFlow::Continue);
-        match digest_of_file(&*file, superblock.page_count, &carried, &mut report) {
+        match digest_of_file(&*file, superblock.page_count, &verified_checksum, &mut report) {
             Ok(found) if found == digest => Ok(()),
             Ok(found) => Err(differs(format!("its digest is {found}, but txn {txn_id} had digest {digest}"))),
-            Err(NoProof::Storage(error)) => Err(error.into()),
-            Err(NoProof::Damaged(what)) => Err(differs(what)),
-            Err(NoProof::Stopped) => Err(RestoreError::Stopped),
+            Err(DigestError::Storage(error)) => Err(error.into()),
+            Err(DigestError::Damaged(what)) => Err(differs(what)),
+            Err(DigestError::Stopped) => Err(RestoreError::Stopped),
         }
     }
 

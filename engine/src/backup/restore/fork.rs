@@ -29,7 +29,7 @@ use crate::backup::error::RestoreError;
 use crate::backup::progress::Clock;
 use crate::engine::checkpoint::write_pages;
 use crate::engine::{Engine, Paths, open_store};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::journal::{Journal, LogEnd};
 use crate::replica::seed::{StateTracker, append_checked};
 use crate::store::meta::{NodeIdentity, NodeMeta};

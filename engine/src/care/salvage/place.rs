@@ -7,7 +7,7 @@ use calamus_disk::ids::PageNumber;
 use crate::tree::btree::TreeKind;
 use crate::tree::btree::multi::check_bare;
 use crate::tree::btree::multi::payload::Values;
-use crate::tree::btree::node::{Damage, Node};
+use crate::tree::btree::node::{Node, PageDefect};
 
 /// The tree that is being walked.
 #[derive(Clone, Copy)]
@@ -21,13 +21,13 @@ pub(super) struct Owner<'k> {
 
 impl Owner<'_> {
     /// Fails if the leaf's cells show that it belongs to another kind of tree.
-    pub fn check_leaf(&self, leaf: &Node<'_>) -> Result<(), Damage> {
+    pub fn check_leaf(&self, leaf: &Node<'_>) -> Result<(), PageDefect> {
         let cells = CellCounts::of(leaf);
         match (self.key, self.kind) {
-            (Some(_), _) if cells.lists + cells.others > 0 => Err(Damage("not a leaf of a tree of values")),
+            (Some(_), _) if cells.lists + cells.others > 0 => Err(PageDefect("not a leaf of a tree of values")),
             // A list may be damaged, but it is never empty.
             (None, TreeKind::Multi) if cells.leaf_kind() == Some(LeafKind::Bare) => {
-                Err(Damage("not a leaf of a multi-value tree"))
+                Err(PageDefect("not a leaf of a multi-value tree"))
             }
             _ => Ok(()),
         }

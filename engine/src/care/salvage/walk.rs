@@ -9,7 +9,7 @@ use calamus_disk::ids::PageNumber;
 use crate::care::verify::{PageNumberSet, page_damage};
 use crate::tree::btree::multi::check_bare;
 use crate::tree::btree::multi::payload::Values;
-use crate::tree::btree::node::{Damage, LeafCell, Node, Payload};
+use crate::tree::btree::node::{CellPayload, LeafCell, Node, PageDefect};
 use crate::tree::btree::overflow::{run_page, run_pages};
 use crate::tree::btree::{MAX_HEIGHT, PageRef, PageSource, TreeKind, TreeState};
 use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
@@ -199,7 +199,7 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         slot: usize,
         level: u8,
         bounds: KeyWindow<'_>,
-    ) -> Result<Result<(), Damage>, SalvageError> {
+    ) -> Result<Result<(), PageDefect>, SalvageError> {
         let place = || {
             let from = if slot == 0 { bounds.from } else { Some(node.key(slot)?) };
             let to = if slot + 1 == node.count() { bounds.to } else { Some(node.key(slot + 1)?) };
@@ -217,7 +217,7 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         number: PageNumber,
         node: &Node<'_>,
         slot: usize,
-    ) -> Result<Result<(), Damage>, SalvageError> {
+    ) -> Result<Result<(), PageDefect>, SalvageError> {
         let cell = match node.leaf_cell(slot) {
             Ok(cell) => cell,
             Err(damage) => return Ok(Err(damage)),
@@ -237,8 +237,8 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
 
     fn plain_entry(&mut self, owner: Owner<'_>, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), SalvageError> {
         let (first, length) = match cell.payload {
-            Payload::Inline(value) => return (self.sink)(FoundItem::Entry(number, cell.key, value)),
-            Payload::Overflow(first, length) => (first, length as usize),
+            CellPayload::Inline(value) => return (self.sink)(FoundItem::Entry(number, cell.key, value)),
+            CellPayload::Overflow(first, length) => (first, length as usize),
         };
         match self.long_value(first, length)? {
             Ok(value) => (self.sink)(FoundItem::Entry(number, cell.key, &value)),
@@ -278,16 +278,16 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
 }
 
 /// Checks that a page's keys are in order and within `bounds`. If not, the page is stale or belongs to another tree.
-fn keys_fit(node: &Node<'_>, bounds: KeyWindow<'_>) -> Result<(), Damage> {
+fn keys_fit(node: &Node<'_>, bounds: KeyWindow<'_>) -> Result<(), PageDefect> {
     let mut previous: Option<&[u8]> = None;
     for slot in usize::from(!node.is_leaf())..node.count() {
         // The walk reports an unreadable cell when it reaches it.
         let Ok(key) = node.key(slot) else { continue };
         if previous.is_some_and(|previous| previous >= key) {
-            return Err(Damage("keys out of order"));
+            return Err(PageDefect("keys out of order"));
         }
         if bounds.from.is_some_and(|from| key < from) || bounds.to.is_some_and(|to| key >= to) {
-            return Err(Damage("a key outside the bounds of the parent branch"));
+            return Err(PageDefect("a key outside the bounds of the parent branch"));
         }
         previous = Some(key);
     }

@@ -42,7 +42,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, PageNumber, TxnId};
 
 use super::{Core, Engine};
-use crate::space::patience::Shortage;
+use crate::space::retry::Shortage;
 use crate::store::versions::Image;
 use crate::store::{AppliedState, Counters, Store};
 use crate::tree::page::Page;
@@ -128,7 +128,7 @@ impl Core {
                 match self.run_protocol(&store, speed) {
                     Ok(report) => break self.purge_journal(&store).map(|()| report).map_err(Unfinished::Failed),
                     // Retry with space from the reserve, which covers all accepted writes.
-                    Err(Unfinished::Short(error)) if self.reserve.relieves(&error, 0) => {}
+                    Err(Unfinished::Short(error)) if self.reserve.release_for(&error, 0) => {}
                     failed => break failed,
                 }
             };

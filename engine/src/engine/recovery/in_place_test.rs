@@ -13,7 +13,7 @@ use super::replay::{for_each_frame, replay_blindly};
 use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::store::record::{RECORD_HEADER_BYTES, Record};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile};

@@ -9,7 +9,7 @@ use calamus_disk::ids::{LogIndex, PageNumber, Timeline};
 
 use super::in_place::{PutError, put_in_place};
 use crate::journal::Journal;
-use crate::journal::frame::{Frame, FrameKind};
+use crate::journal::{Frame, FrameKind};
 use crate::store::record::{Record, RecordError};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile, View, offset_of};

@@ -9,7 +9,7 @@ use super::Decision;
 use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create, options};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::store::Applied;
 use crate::txn::Batch;
 

@@ -10,7 +10,7 @@ use super::scrub_test::{directory, filled, location_of, parts, put};
 use crate::care::check_directory;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, create, options};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::store::damage::{DamagedPart, FoundBy};
 
 /// Flips a bit in every byte of the headers and blocks, and in a sample of the payload.
@@ -28,7 +28,7 @@ fn flipped_bits_in_the_journal_are_located() {
     let store = engine.core.store();
     for offset in offsets {
         sim.flip_bit(&file, offset, (offset % 8) as u8);
-        let found = store.journal.look_at_disk(LogIndex(0), 1 << 30).expect("readable").expect("frames").bad;
+        let found = store.journal.scrub_from(LogIndex(0), 1 << 30).expect("readable").expect("frames").bad;
         sim.flip_bit(&file, offset, (offset % 8) as u8);
         let part = match offset {
             0..4096 => DamagedPart::Block(JournalPosition(1 << 20)),
@@ -155,8 +155,8 @@ fn a_truncated_frame_is_not_damage() {
     );
     append(&engine, vec![blank]);
     let store = engine.core.store();
-    assert!(store.journal.look_at_disk(last.index.next(), 1).unwrap().is_some());
+    assert!(store.journal.scrub_from(last.index.next(), 1).unwrap().is_some());
     engine.cut_after(Some(last), Box::new(|cut| cut.expect("cut"))).expect("queued");
-    assert!(store.journal.look_at_disk(last.index.next(), 1).unwrap().is_none());
+    assert!(store.journal.scrub_from(last.index.next(), 1).unwrap().is_none());
     assert_eq!(engine.scrub_now().unwrap().found, 0);
 }

@@ -126,11 +126,11 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
         return Ok(false);
     }
     let Some(page_count) = page_count(store, meta.checkpoint.txn_id)? else { return Ok(false) };
-    let (_, unknown) = store.data.sums().digest(page_count, PROOF_PAGES);
+    let (_, unknown) = store.data.checksums().digest(page_count, PROOF_PAGES);
     for number in unknown {
         verify_single_page(store, number);
     }
-    let (digest, unknown) = store.data.sums().digest(page_count, 1);
+    let (digest, unknown) = store.data.checksums().digest(page_count, 1);
     if !unknown.is_empty() {
         return Ok(false);
     }
@@ -165,7 +165,7 @@ pub(super) fn page_count(store: &Store, checkpointed: calamus_disk::ids::TxnId) 
 
 fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), PassError> {
     let mut from = LogIndex(0);
-    while let Some(piece) = store.journal.look_at_disk(from, PIECE_BYTES)? {
+    while let Some(piece) = store.journal.scrub_from(from, PIECE_BYTES)? {
         let position_before = |index: LogIndex| store.journal.position(LogIndex(index.0.checked_sub(1)?));
         for Damage { part, .. } in store.data.register().list() {
             let was_read = match part {
@@ -196,7 +196,7 @@ pub(super) fn repair_or_register(store: &Store, bad: Vec<BadPart>) -> Result<(),
         };
         if mended {
             store.data.register().clear(part, "rebuilt");
-            store.data.register().note_mended(&damage);
+            store.data.register().note_repaired(&damage);
         } else {
             store.data.register().note(damage);
         }
@@ -223,5 +223,5 @@ fn slots(core: &Core, store: &Store) -> Result<(), StorageError> {
 
 pub(crate) fn note_repaired_slot(store: &Store, slot: &SlotDamage, found_by: FoundBy) {
     let error = StorageError::corrupted(&slot.file, slot.offset, &slot.what);
-    store.data.register().note_mended(&Damage::new(DamagedPart::Slot, &error, found_by));
+    store.data.register().note_repaired(&Damage::new(DamagedPart::Slot, &error, found_by));
 }

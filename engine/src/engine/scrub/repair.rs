@@ -25,7 +25,7 @@ use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
 
 use super::pass;
 use crate::engine::{Core, Engine};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 use crate::store::versions::Image;
@@ -110,7 +110,7 @@ impl Engine {
         if let Some(error) = core.failed.lock().clone() {
             return Err(error.into());
         }
-        match store.data.sums().get(number) {
+        match store.data.checksums().get(number) {
             Some(expected) if expected == page.checksum() => Ok(write(core, &store, number, page)?),
             Some(_) => Err(RepairError::OtherVersion { page: number, found: page.checksum() }),
             None => offer(core, &store, number, page),
@@ -127,17 +127,17 @@ impl Engine {
         if store.data.register().get(part).is_none() {
             return Err(RepairError::NotDamaged(part));
         }
-        if !store.journal.write_again(frame)? {
+        if !store.journal.repair_frame(frame)? {
             return Err(RepairError::OtherFrame);
         }
         let index = frame.log_id().index;
-        let bad = store.journal.look_at_disk(index, 1)?.map(|piece| piece.bad).unwrap_or_default();
+        let bad = store.journal.scrub_from(index, 1)?.map(|piece| piece.bad).unwrap_or_default();
         if let Some(bad) = bad.into_iter().find(|bad| bad.part == part) {
             return Err(bad.error.into());
         }
         store.data.register().clear(part, "written again");
         // A bad disk block also damages the frame's neighbours, which the next start needs too.
-        pass::repair_or_register(&store, store.journal.look_around(index)?)?;
+        pass::repair_or_register(&store, store.journal.scrub_around(index)?)?;
         Ok(())
     }
 
@@ -204,7 +204,7 @@ impl Store {
             let page = Page::from_ref(bytes);
             // A zeroed page and a stale page both pass their own checksum.
             let is_expected =
-                self.data.sums().get(number).map_or(page.checksum() != 0, |known| known == page.checksum());
+                self.data.checksums().get(number).map_or(page.checksum() != 0, |known| known == page.checksum());
             if !was_read || !is_expected || self.data.register().has_page(number) || !checksum::verify(number, page) {
                 self.copy_suspect(number, bytes)?;
             }
@@ -255,7 +255,7 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
         None => return not_known,
     };
     let damaged = store.data.register().counts().open as usize;
-    let (mut digest, unknown) = store.data.sums().digest(page_count, damaged + 1);
+    let (mut digest, unknown) = store.data.checksums().digest(page_count, damaged + 1);
     if !unknown.contains(&number) || unknown.iter().any(|number| !store.data.register().has_page(*number)) {
         return not_known;
     }
@@ -281,7 +281,7 @@ pub(super) fn zero_free_pages(core: &Core, store: &Store) -> Result<(), StorageE
     for damage in store.data.register().list() {
         let DamagedPart::Page(number) = damage.part else { continue };
         let _maintenance = core.maintenance.lock();
-        if store.data.sums().get(number) == Some(0)
+        if store.data.checksums().get(number) == Some(0)
             && store.data.register().has_page(number)
             && store.versions.newest_at(number, TxnId(u64::MAX)).is_none()
         {

@@ -10,7 +10,7 @@ use super::RepairError;
 use super::scrub_test::{KEYS, byte_of, data, directory, filled, leaf_of, location_of, parts, put};
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create, options};
-use crate::journal::frame::{Frame, FrameKind};
+use crate::journal::{Frame, FrameKind};
 use crate::store::ApplyError;
 use crate::store::damage::DamagedPart;
 use crate::tree::btree::{PageSource, ReadError};

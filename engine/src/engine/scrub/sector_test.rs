@@ -15,7 +15,7 @@ use super::scrub_test::{KEYS, byte_of, data, directory, filled, leaf_of, locatio
 use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{catch_up, check, options};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::store::damage::DamagedPart;
 use crate::tree::btree::{PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;

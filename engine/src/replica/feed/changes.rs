@@ -9,8 +9,8 @@ use bytes::{Bytes, BytesMut};
 use calamus_disk::ids::TxnId;
 use calamus_disk::le::u16_at;
 
-use crate::journal::frame::{Frame, FrameKind};
-use crate::store::ops::{OperationKind, OperationView, ValueAt};
+use crate::journal::{Frame, FrameKind};
+use crate::store::record::{OperationKind, OperationView, ValueAt};
 use crate::store::record::{Record, RecordError, RecordHeader};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 

@@ -10,7 +10,7 @@ use calamus_disk::{Disk, SimDisk};
 
 use super::{Change, ChangeKind, FrameChanges, KeyBounds};
 use crate::engine::rig_test::{commit, create};
-use crate::journal::frame::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload};
 use crate::txn::Batch;
 
 /// The changes of `work`, run as one transaction after `before`.

@@ -4,7 +4,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, Timeline, TxnId};
 
 use crate::engine::{Engine, TailError, TailNext};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::store::Mark;
 
 use super::changes::{Change, FrameChanges};
@@ -50,7 +50,7 @@ impl FeedPlace {
     /// The index of the next frame.
     #[must_use]
     pub fn next(&self) -> LogIndex {
-        self.at.next
+        self.at.end.next_index()
     }
 
     /// The reader's last transaction, including the changes returned by [`Self::take`].
@@ -70,11 +70,9 @@ impl FeedPlace {
     /// # Errors
     /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain.
     pub fn take<'c>(&mut self, changes: &'c FrameChanges) -> Result<&'c [Change], FeedError> {
-        let (frame, next) = (changes.frame(), self.at.next);
-        if frame.log_id().index != next || !frame.follows(self.at.chain) {
-            return Err(FeedError::OtherHistory { next });
+        if !self.at.end.accept(changes.frame()) {
+            return Err(FeedError::OtherHistory { next: self.at.end.next_index() });
         }
-        (self.at.next, self.at.chain) = (next.next(), frame.chain());
         let Some(header) = changes.header() else { return Ok(&[]) };
         // The same rule as `AppliedState::is_changed_by`.
         let state = (self.at.txn_id, self.at.digest, self.timeline);
@@ -133,7 +131,7 @@ impl Engine {
             }
             // A concurrent purge has passed that mark. The next iteration adds a newer one.
             let Some(oldest) = oldest else { continue };
-            if oldest.next == first {
+            if oldest.end.next_index() == first {
                 return Err(FeedError::NotHeld { after, oldest: oldest.txn_id });
             }
             survey::add_earlier_mark(&store, first, oldest)?;

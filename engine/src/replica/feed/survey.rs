@@ -13,7 +13,7 @@
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
 
-use crate::journal::frame::FrameKind;
+use crate::journal::FrameKind;
 use crate::store::record::{Record, RecordHeader};
 use crate::store::{Mark, Store};
 
@@ -25,23 +25,22 @@ const READ_BYTES: usize = 4 << 20;
 /// Adds a mark one step before the `oldest` mark, in a journal that starts at `first`. Does nothing if a concurrent
 /// purge removes those frames.
 pub(super) fn add_earlier_mark(store: &Store, first: LogIndex, oldest: Mark) -> Result<(), StorageError> {
-    let from = LogIndex(first.0.max(oldest.next.0.saturating_sub(STEP_FRAMES)));
-    let start = store.journal.first_kept();
-    let chain = if from == start.next_index() { Some(start.chain) } else { store.journal.chain(LogIndex(from.0 - 1)) };
-    let headers = match read_headers(store, from, oldest.next) {
+    let from = LogIndex(first.0.max(oldest.end.next_index().0.saturating_sub(STEP_FRAMES)));
+    let end = store.journal.end_before(from);
+    let headers = match read_headers(store, from, oldest.end.next_index()) {
         Ok(headers) => headers,
         Err(_) if store.journal.first_kept().next_index() > from => return Ok(()),
         Err(error) => return Err(error),
     };
-    // A missing chain value means that the frame was purged.
-    let Some(chain) = chain else { return Ok(()) };
+    // A missing log end means that the frame was purged.
+    let Some(end) = end else { return Ok(()) };
     let (mut txn_id, mut digest) = (oldest.txn_id, oldest.digest);
     for header in headers.iter().rev() {
         if (header.last_txn, header.digest) == (txn_id, digest) {
             (txn_id, digest) = (header.builds_on, header.base_digest);
         }
     }
-    store.marks.add(Mark { next: from, chain, txn_id, digest });
+    store.marks.add(Mark { end, txn_id, digest });
     Ok(())
 }
 

@@ -68,7 +68,7 @@ use calamus_disk::ids::{Digest, LogId, LogIndex, PageNumber, Timeline, TxnId};
 
 use crate::engine::OpenError;
 use crate::engine::recovery::replay::advance;
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::store::AppliedState;
 use crate::store::record::Record;
 

@@ -15,10 +15,10 @@ use calamus_disk::{Disk, OpenMode};
 use super::{SeedChunk, SeedError, SeedManifest, SeedResume, StateTracker};
 use crate::engine::recovery::replay::{for_each_frame, timeline_of};
 use crate::engine::{Core, Engine, Paths, open_store};
-use crate::journal::frame::Frame;
+use crate::journal::Frame;
 use crate::journal::{Journal, JournalOptions, LogEnd};
 use crate::store::meta::NodeMeta;
-use crate::store::{AppliedState, AtOnce, DataFile, NewPages, NoProof, Store, carried, digest_of_file};
+use crate::store::{AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file, verified_checksum};
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// Free space is checked again after this many bytes of frames.
@@ -86,7 +86,7 @@ enum SeedPhase {
 }
 
 struct PartialSeed {
-    pages: NewPages<AtOnce>,
+    pages: NewPages<SyncSink>,
     journal: Journal,
     checkpoint: AppliedState,
     page_count: u32,
@@ -159,11 +159,11 @@ impl SeedReceiver {
                     return Err(SeedError::Stream(what));
                 }
                 seed.pages.end()?;
-                let AtOnce(data) = seed.pages.sink();
+                let SyncSink(data) = seed.pages.sink();
                 if !self.core.options.fail_points.is_set("seed.no_sync_before_switch") {
                     data.sync_data()?;
                 }
-                seed.pages = NewPages::complete(AtOnce(data.clone()), seed.page_count);
+                seed.pages = NewPages::complete(SyncSink(data.clone()), seed.page_count);
                 seed.target = seed.target.max(target);
                 SeedPhase::Frames(seed)
             }
@@ -233,7 +233,7 @@ impl SeedReceiver {
         data.set_len(u64::from(page_count) * PAGE_BYTES as u64)?;
         let options = self.journal_options();
         let journal = Journal::create(disk.clone(), &Paths::journal(&self.home), checkpoint.log_end(), options)?;
-        let pages = NewPages::new(AtOnce(data), page_count);
+        let pages = NewPages::new(SyncSink(data), page_count);
         Ok(PartialSeed { pages, journal, checkpoint, page_count, target: None })
     }
 
@@ -315,7 +315,7 @@ impl SeedReceiver {
         let _awaited = self.core.bell.await_checkpoint();
         let _maintenance = self.core.maintenance.lock();
         // From now on the new journal may use the node's reserve.
-        store.journal.draw_on(self.core.reserve.clone());
+        store.journal.enable_retries(self.core.reserve.clone());
         let old = self.core.store();
         // Holding this lock until the switch ensures that no frame enters the old journal after the copy.
         let mut current = self.core.store.exclusive();
@@ -337,12 +337,12 @@ impl SeedReceiver {
         self.finished = true;
         let update =
             || self.core.meta.lock().update(|value| *value = self.meta_with(checkpoint, target, value.clone()));
-        let switched = self.core.reserve.help(update);
+        let switched = self.core.reserve.retry(update);
         if let Err(error) = switched {
             stop(&self.core, &old, &error);
             return Err(error.into());
         }
-        self.core.pins.go_along(old.generation, &store);
+        self.core.pins.migrate(old.generation, &store);
         current.replace(store);
         drop(current);
         old.journal.note_replaced();
@@ -387,7 +387,7 @@ impl VerifiedSeed {
         let disk = &receiver.core.disk;
         let data = disk.open(&Paths::data(&receiver.home), OpenMode::Write)?;
         let (journal, _) = Journal::open(disk.clone(), &Paths::journal(&receiver.home), receiver.journal_options())?;
-        let pages = NewPages::complete(AtOnce(data), page_count);
+        let pages = NewPages::complete(SyncSink(data), page_count);
         receiver.phase =
             SeedPhase::Complete(PartialSeed { pages, journal, checkpoint, page_count, target: target.log_id });
         Ok(receiver)
@@ -442,7 +442,7 @@ fn verify(disk: &dyn Disk, home: &Path, store: &Store, progress: &SeedProgress) 
     let checksum_of = |number: PageNumber, page: &Page| match store.versions.newest_at(number, snapshot) {
         Some(image) => Ok(image.checksum()),
         // The page is intact, so its checksum becomes the expected value for later reads.
-        None => carried(number, page).map(|sum| store.data.sums().get_or_adopt(number, sum)),
+        None => verified_checksum(number, page).map(|sum| store.data.checksums().get_or_adopt(number, sum)),
     };
     let mut report = |_| {
         progress.step();
@@ -454,8 +454,8 @@ fn verify(disk: &dyn Disk, home: &Path, store: &Store, progress: &SeedProgress) 
     match digest_of_file(&*file, view.superblock.page_count, &checksum_of, &mut report) {
         Ok(found) if found == expected => Ok(()),
         Ok(found) => Err(SeedError::Digest { expected, found }),
-        Err(NoProof::Storage(error)) => Err(error.into()),
-        Err(NoProof::Damaged(what)) => Err(SeedError::Stream(what)),
-        Err(NoProof::Stopped) => unreachable!("the callback never cancels"),
+        Err(DigestError::Storage(error)) => Err(error.into()),
+        Err(DigestError::Damaged(what)) => Err(SeedError::Stream(what)),
+        Err(DigestError::Stopped) => unreachable!("the callback never cancels"),
     }
 }

@@ -10,8 +10,8 @@ use super::seed_test::{catch_up, disk, feed, put};
 use super::{SeedChunk, SeedError, SeedReceiver, SeedSource};
 use crate::engine::rig_test::{append, commit, create, identity, options};
 use crate::engine::{Engine, EngineOptions};
+use crate::journal::Frame;
 use crate::journal::JournalOptions;
-use crate::journal::frame::Frame;
 use crate::txn::Batch;
 
 const CHUNK_BYTES: usize = 32 << 10;

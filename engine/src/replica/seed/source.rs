@@ -84,7 +84,7 @@ impl Engine {
         let _awaited = self.core.bell.await_checkpoint();
         let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
-        let (pin, checkpoint) = Pin::behind_checkpoint(&self.core, &store, "seeding", hold_bytes);
+        let (pin, checkpoint) = Pin::after_checkpoint(&self.core, &store, "seeding", hold_bytes);
         // The file may have grown since the checkpoint. If it has shrunk, the frames restore any page that is needed.
         let bytes = store.data.bytes()?;
         let page_count = u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");

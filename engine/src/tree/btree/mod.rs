@@ -72,8 +72,6 @@ pub(crate) use check::{TreeVisitor, check_tree};
 pub(crate) use cursor::CursorState;
 pub use cursor::{Cursor, KeyValue};
 pub use insert::{Appended, Edge, Put, append, insert, insert_with_last_leaf, reserve};
-#[cfg(test)]
-pub(crate) use node as node_mut;
 pub use range::{Entries, Range, RangePart, count_range, first_part, prefix_end};
 pub(crate) use remove::is_empty_range;
 pub use remove::{destroy, remove, remove_range};

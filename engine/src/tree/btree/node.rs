@@ -52,8 +52,6 @@ use super::MAX_KEY_BYTES;
 use super::multi::payload::Values;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
-pub(crate) use {CellPayload as Payload, PageDefect as Damage};
-
 /// The level of a leaf.
 pub(super) const LEAF: u8 = 0;
 /// The lowest level of a branch. Branches have the same layout at every level.

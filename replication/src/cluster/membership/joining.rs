@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use calamus_proto::v1::AddRequest;
 
 use super::{Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal};

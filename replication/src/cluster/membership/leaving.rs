@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use calamus_engine::ids::{ClusterId, RaftId};
+use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_proto::v1::{ObserveRequest, RemoveRequest};
 use futures::future::join_all;
 

@@ -34,8 +34,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_engine::NodeIdentity;
-use calamus_engine::ids::{ClusterId, RaftId, Term};
+use calamus_disk::ids::{ClusterId, RaftId, Term};
+use calamus_engine::replica::NodeIdentity;
 use calamus_proto::v1 as proto;
 use calamus_proto::v1::{AddRequest, Member};
 use openraft::ChangeMembers;

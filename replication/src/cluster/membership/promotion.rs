@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
 
 use super::leaving::{answers, dead_voters_to_remove, removal_of};

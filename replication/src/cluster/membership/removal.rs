@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use calamus_engine::ids::{LogId, RaftId};
+use calamus_disk::ids::{LogId, RaftId};
 use calamus_proto::raft::v1 as wire;
 use tonic::Status;
 

@@ -3,10 +3,10 @@
 
 use std::ops::ControlFlow;
 
-use calamus_engine::Engine;
+use calamus_disk::ids::{ClusterId, DatabaseId};
 use calamus_engine::backup::{Backups, RestoreError};
-use calamus_engine::ids::{ClusterId, DatabaseId};
-use calamus_engine::seed::{SeedChunk, SeedResume};
+use calamus_engine::replica::Engine;
+use calamus_engine::replica::seed::{SeedChunk, SeedResume};
 
 /// A location that holds backups of this cluster.
 pub struct SeedArchive {

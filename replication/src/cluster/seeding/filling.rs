@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use calamus_engine::Engine;
-use calamus_engine::ids::LogId;
-use calamus_engine::page::PAGE_BYTES;
-use calamus_engine::seed::{SeedChunk, SeedError, SeedManifest, SeedProgress, SeedReceiver, SeedResume, VerifiedSeed};
+use calamus_disk::ids::LogId;
+use calamus_engine::replica::Engine;
+use calamus_engine::replica::seed::{
+    SeedChunk, SeedError, SeedManifest, SeedProgress, SeedReceiver, SeedResume, VerifiedSeed,
+};
+use calamus_engine::tree::page::PAGE_BYTES;
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -255,7 +257,7 @@ async fn watched(
 mod tests {
     use std::sync::Arc;
 
-    use calamus_engine::env::RealDisk;
+    use calamus_disk::RealDisk;
 
     use super::*;
     use crate::tests::support;

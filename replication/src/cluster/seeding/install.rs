@@ -15,9 +15,9 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use calamus_engine::Engine;
-use calamus_engine::ids::{LogId, RaftId};
-use calamus_engine::seed::{SeedChunk, SeedResume};
+use calamus_disk::ids::{LogId, RaftId};
+use calamus_engine::replica::Engine;
+use calamus_engine::replica::seed::{SeedChunk, SeedResume};
 use calamus_proto::raft::v1 as wire;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};

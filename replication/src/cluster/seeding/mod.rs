@@ -54,7 +54,7 @@ pub(crate) mod wire;
 
 use std::time::Duration;
 
-use calamus_engine::ids::LogId;
+use calamus_disk::ids::LogId;
 use tonic::{Code, Status};
 
 pub use crate::raft::state_machine::Seeded;

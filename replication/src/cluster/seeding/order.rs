@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use calamus_engine::ids::RaftId;
+use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 
 use super::archive::SeedArchive;

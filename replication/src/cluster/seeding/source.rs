@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::Engine;
-use calamus_engine::ids::LogId;
-use calamus_engine::seed::{SeedError, SeedSource};
+use calamus_disk::ids::LogId;
+use calamus_engine::replica::Engine;
+use calamus_engine::replica::seed::{SeedError, SeedSource};
 use calamus_proto::raft::v1 as wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

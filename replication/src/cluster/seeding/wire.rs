@@ -1,8 +1,8 @@
 //! Converts seed chunks and resume positions to and from gRPC messages. Received messages are untrusted.
 
-use calamus_engine::Engine;
-use calamus_engine::ids::{PageNumber, TxnId};
-use calamus_engine::seed::{SeedChunk, SeedManifest, SeedResume};
+use calamus_disk::ids::{PageNumber, TxnId};
+use calamus_engine::replica::Engine;
+use calamus_engine::replica::seed::{SeedChunk, SeedManifest, SeedResume};
 use calamus_proto::raft::v1 as wire;
 
 use super::SeedingError;

@@ -1,6 +1,6 @@
 //! Errors of a valid transaction during execution. Only that transaction is rolled back.
 
-use calamus_engine::btree::ReadError;
+use calamus_engine::tree::btree::ReadError;
 use calamus_engine::txn::BatchError;
 
 use super::RunError;

@@ -21,7 +21,7 @@ mod execute_test;
 mod validate_test;
 
 use bytes::Bytes;
-use calamus_engine::btree::{ReadError, Value};
+use calamus_engine::tree::btree::{ReadError, Value};
 use calamus_engine::txn::Batch;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;

@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use calamus_engine::btree::MAX_KEY_BYTES;
+use calamus_engine::tree::btree::MAX_KEY_BYTES;
 use calamus_proto::v1::Range;
 
 use crate::error::reason;

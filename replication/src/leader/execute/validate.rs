@@ -10,7 +10,7 @@
 //! | entries of a scan in a transaction | 1,000 |
 //! | session sequence | at most 255 above the lowest unanswered one |
 
-use calamus_engine::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{Guard, Operation, SessionOperation, TxnRequest, guard, version_compare};

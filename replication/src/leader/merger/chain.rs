@@ -29,7 +29,7 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use calamus_engine::ids::{LogId, Term};
+use calamus_disk::ids::{LogId, Term};
 use calamus_proto::v1::TxnResponse;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;

@@ -202,7 +202,7 @@ async fn lost_leadership_with_batches_in_flight() {
     assert_eq!(refused.leader.as_deref(), Some("127.0.0.1:2"));
 
     let term = rig.consensus.lead();
-    let wrong = rig.merger.submit(txn(vec![put("t", "d", "1")]), Some(calamus_engine::ids::Term(1))).await;
+    let wrong = rig.merger.submit(txn(vec![put("t", "d", "1")]), Some(calamus_disk::ids::Term(1))).await;
     assert_eq!(wrong.unwrap_err().reason, reason::NOT_LEADER);
     let right = rig.merger.submit(txn(vec![put("t", "d", "1")]), Some(term));
     rig.consensus.pump(right).await.unwrap();

@@ -69,8 +69,8 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use calamus_engine::Engine;
-use calamus_engine::ids::Term;
+use calamus_disk::ids::Term;
+use calamus_engine::replica::Engine;
 use calamus_engine::txn::MAX_FREED_PAGES;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{TxnRequest, TxnResponse};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use calamus_engine::journal::frame::MAX_PAYLOAD_BYTES;
+use calamus_engine::journal::MAX_PAYLOAD_BYTES;
 use calamus_engine::replica::FailPoints;
 
 use crate::leader::execute::Limits;

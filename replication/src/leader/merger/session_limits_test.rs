@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_engine::ids::Timeline;
+use calamus_disk::ids::Timeline;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{CloseSessionRequest, Put};

@@ -1,6 +1,6 @@
 //! Scripted session scenarios with repeated, delayed and forwarded copies.
 
-use calamus_engine::ids::Term;
+use calamus_disk::ids::Term;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{OpenSessionRequest, TxnRequest};
 

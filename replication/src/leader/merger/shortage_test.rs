@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::SpaceLevel;
+use calamus_engine::replica::SpaceLevel;
 use calamus_proto::v1::TxnRequest;
 
 use super::test_consensus::TestConsensus;

@@ -4,9 +4,9 @@
 //! together with the worker, so that it does not delay heartbeats. A transaction that only turns out to be long during
 //! execution, because of the stored values, is rolled back and runs again on that thread.
 
-use calamus_engine::ids::{Term, TxnId};
+use calamus_disk::ids::{Term, TxnId};
+use calamus_engine::replica::{Footprint, SpaceLevel};
 use calamus_engine::txn::{Batch, BatchError};
-use calamus_engine::{Footprint, SpaceLevel};
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{Outcome, TxnResponse};
 use prost::Message;

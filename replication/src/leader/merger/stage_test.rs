@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_engine::ids::Term;
+use calamus_disk::ids::Term;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{CreateTree, Operation, Put, TxnRequest};
 use tokio::sync::oneshot;

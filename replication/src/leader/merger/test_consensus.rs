@@ -7,12 +7,12 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::RealDisk;
+use calamus_disk::ids::{ClusterId, DatabaseId, LogId, RaftId, Term};
+use calamus_engine::Batch;
 use calamus_engine::engine::{Engine, EngineOptions};
-use calamus_engine::env::RealDisk;
-use calamus_engine::ids::{ClusterId, DatabaseId, LogId, RaftId, Term};
-use calamus_engine::journal::JournalMode;
-use calamus_engine::journal::frame::{Frame, FrameKind, Payload};
-use calamus_engine::{Applied, Batch, NodeIdentity};
+use calamus_engine::journal::{Frame, FrameKind, JournalMode, Payload};
+use calamus_engine::replica::{Applied, NodeIdentity};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -135,7 +135,7 @@ impl TestConsensus {
     }
 
     fn commit(&self, state: &mut ScriptState, entry: LogEntry) {
-        let log_id = LogId { term: state.term, index: calamus_engine::ids::LogIndex(state.next_index) };
+        let log_id = LogId { term: state.term, index: calamus_disk::ids::LogIndex(state.next_index) };
         state.next_index += 1;
         let frame = Frame::encode(FrameKind::Record, log_id, None, self.engine.last_chain(), entry.payload);
         let mut what = Vec::new();

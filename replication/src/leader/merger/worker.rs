@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use calamus_engine::Engine;
-use calamus_engine::ids::Term;
+use calamus_disk::ids::Term;
+use calamus_engine::replica::Engine;
 use calamus_engine::txn::BatchError;
 use calamus_proto::v1::TxnResponse;
 use futures::Stream;

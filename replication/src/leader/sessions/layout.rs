@@ -16,7 +16,7 @@
 //! Outcome kind 1 means committed, and the answer is a protobuf `TxnResponse`. Kind 2 means never committed and has no
 //! answer. The fingerprint is the xxh3 hash of the request, or 0 if unknown.
 
-use calamus_engine::ids::Timeline;
+use calamus_disk::ids::Timeline;
 use calamus_proto::v1::{TxnRequest, TxnResponse};
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;

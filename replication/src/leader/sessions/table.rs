@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use calamus_engine::btree::ReadError;
-use calamus_engine::ids::{Term, Timeline, TxnId};
+use calamus_disk::ids::{Term, Timeline, TxnId};
+use calamus_engine::tree::btree::ReadError;
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::{TxnResponse, TxnSession};
 use prost::Message;

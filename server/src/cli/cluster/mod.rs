@@ -25,7 +25,7 @@ use super::table;
 use super::{ClientArgs, Endpoint, Exit, Failure};
 use crate::config::JoinAs;
 use crate::peer;
-use crate::seeding::SeedWish;
+use crate::seeding::PreferredSource;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// A change waits for a quorum, but not for the seeding of a new node.
@@ -76,7 +76,7 @@ enum ClusterCommand {
         /// The source to seed the node from: `any` (the follower that lags least), `leader`, `node:NAME`, or
         /// `backup:TARGET` for a target in that node's configuration. A seeding in progress switches to this source.
         #[arg(long, value_name = "WHAT")]
-        seed_from: Option<SeedWish>,
+        seed_from: Option<PreferredSource>,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -211,7 +211,7 @@ async fn add(
     client: &ClientArgs,
     address: &Endpoint,
     join_as: Option<JoinAs>,
-    seed_from: Option<&SeedWish>,
+    seed_from: Option<&PreferredSource>,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot add the node at {address}");
     let node = new_node_status(client, address, &what).await?;

@@ -7,10 +7,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use calamus_disk::{Disk, RealDisk};
 use calamus_engine::EngineOptions;
-use calamus_engine::backup::{RealSurroundings, RecoverReport, RestoreError, SurvivorReport, examine, recover};
-use calamus_engine::env::{Disk, RealDisk};
-use calamus_replication::membership;
+use calamus_engine::backup::{RecoverReport, RestoreError, SurvivorReport, SystemClock, examine, recover};
+use calamus_replication::cluster::membership;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -160,7 +160,7 @@ fn run_recovery(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Survivor<'_>)
         report,
         Some(&membership::of_node_alone),
         &EngineOptions::default(),
-        &RealSurroundings::default(),
+        &SystemClock::default(),
         &mut |at| bar.show(at),
     );
     drop(bar);

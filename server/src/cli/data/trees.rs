@@ -1,6 +1,6 @@
 //! `calamus trees`
 
-use calamus_engine::page::PAGE_BYTES;
+use calamus_engine::tree::page::PAGE_BYTES;
 use clap::Args;
 use comfy_table::CellAlignment;
 use serde_json::json;

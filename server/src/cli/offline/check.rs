@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use calamus_engine::offline::{DirectoryReport, Finding, check_directory};
+use calamus_engine::care::{DirectoryReport, Finding, check_directory};
 use clap::Args;
 use serde_json::json;
 

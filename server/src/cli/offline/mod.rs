@@ -9,9 +9,10 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_engine::env::{Disk, RealDisk};
-use calamus_engine::verify::Progress;
-use calamus_engine::{Engine, OpenError};
+use calamus_disk::{Disk, RealDisk};
+use calamus_engine::OpenError;
+use calamus_engine::care::verify::Progress;
+use calamus_engine::replica::Engine;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::common::print;

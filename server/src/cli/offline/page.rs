@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use calamus_engine::ids::PageNumber;
-use calamus_engine::offline::{PageContent, PageReport, inspect_page};
-use calamus_engine::page::PageKind;
+use calamus_disk::ids::PageNumber;
+use calamus_engine::care::{PageContent, PageReport, inspect_page};
+use calamus_engine::tree::page::PageKind;
 use clap::Args;
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use calamus_engine::TreeKind;
-use calamus_engine::offline::{Lost, SalvageError, SalvageReport, salvage};
+use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage};
 use clap::Args;
 use serde_json::{Value, json};
 

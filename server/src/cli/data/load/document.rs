@@ -1,7 +1,7 @@
 //! Extracts the key and value of a document, and suggests a fix if it has no usable key.
 
 use bytes::Bytes;
-use calamus_engine::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

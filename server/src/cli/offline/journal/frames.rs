@@ -2,9 +2,8 @@
 
 use std::io::{self, Write};
 
-use calamus_engine::ids::JournalPosition;
-use calamus_engine::journal::frame::{Frame, FrameKind};
-use calamus_engine::journal::frame_hash;
+use calamus_disk::ids::JournalPosition;
+use calamus_engine::journal::{Frame, FrameKind, frame_hash};
 use calamus_engine::txn::ops::{OperationKind, OperationView, ValueAt};
 use calamus_engine::txn::record::Record;
 use serde_json::{Value, json};

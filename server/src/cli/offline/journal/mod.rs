@@ -10,8 +10,8 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use calamus_engine::env::{Disk, RealDisk};
-use calamus_engine::error::StorageError;
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, RealDisk};
 use calamus_engine::journal::survey;
 use clap::Args;
 

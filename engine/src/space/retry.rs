@@ -78,14 +78,14 @@ struct RetrySettings {
 
 /// Retries calls that fail because of a [`Shortage`].
 #[derive(Default)]
-pub(crate) struct Patience {
+pub(crate) struct Retrier {
     settings: OnceLock<RetrySettings>,
     waits_for: Mutex<Option<Shortage>>,
     ended: AtomicBool,
     end: Condvar,
 }
 
-impl Patience {
+impl Retrier {
     /// Enables retries that draw on `reserve`. With `waits`, any shortage is also retried after a pause.
     pub(crate) fn begin(&self, reserve: Arc<Reserve>, waits: bool) {
         // A second call would pass the same reserve.
@@ -106,17 +106,17 @@ impl Patience {
     }
 
     /// Runs `call` until it succeeds or fails permanently. Each attempt must repeat all of its writes: see above.
-    pub(crate) fn persist<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
+    pub(crate) fn retry<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
         let mut failed = false;
         loop {
             match call() {
                 Ok(done) => {
                     if failed {
-                        self.is_over();
+                        self.succeeded();
                     }
                     return Ok(done);
                 }
-                Err(error) if self.may_try_again(&error, 0) => failed = true,
+                Err(error) if self.should_retry(&error, 0) => failed = true,
                 Err(error) => return Err(error),
             }
         }
@@ -124,9 +124,9 @@ impl Patience {
 
     /// Decides whether to retry after `error`. First releases at least `bytes` from the reserve, or pauses if that does
     /// not help.
-    pub(crate) fn may_try_again(&self, error: &StorageError, bytes: u64) -> bool {
+    pub(crate) fn should_retry(&self, error: &StorageError, bytes: u64) -> bool {
         let (Some(settings), Some(shortage)) = (self.settings.get(), Shortage::of(error)) else { return false };
-        if settings.reserve.relieves(error, bytes) {
+        if settings.reserve.release_for(error, bytes) {
             return true;
         }
         let mut waits_for = self.waits_for.lock();
@@ -141,7 +141,7 @@ impl Patience {
     }
 
     /// Records that a retry has succeeded.
-    pub(crate) fn is_over(&self) {
+    pub(crate) fn succeeded(&self) {
         if let Some(shortage) = self.waits_for.lock().take() {
             tracing::warn!("the journal has waited for {}, and writes again", shortage.words());
         }
