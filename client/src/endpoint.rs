@@ -1,7 +1,7 @@
 //! Parses node addresses, tolerating the ways in which people type them.
 
 use std::fmt;
-use std::net::Ipv6Addr;
+use std::net::SocketAddrV6;
 use std::str::FromStr;
 
 /// A syntactically valid HOST:PORT. An IPv6 address is in brackets.
@@ -9,6 +9,7 @@ use std::str::FromStr;
 /// ```
 /// use calamus_client::Endpoint;
 ///
+/// assert_eq!("[fe80::1%2]:7001".parse::<Endpoint>()?.host(), "[fe80::1%2]");
 /// let typed = " http://db1.example:7001/ \n";
 /// assert_eq!(typed.parse::<Endpoint>()?.as_str(), "db1.example:7001");
 /// let both = Endpoint::list("127.0.0.1:7001, [::1]:7002,")?;
@@ -133,7 +134,8 @@ fn parse(text: &str) -> Result<String, &'static str> {
 }
 
 fn parse_host(host: &str) -> Result<String, &'static str> {
-    let is_ipv6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
+    // A socket address, unlike `Ipv6Addr`, may have a zone: `fe80::1%2`.
+    let is_ipv6 = |text: &str| format!("[{text}]:0").parse::<SocketAddrV6>().is_ok();
     if let Some(inner) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         return if is_ipv6(inner) { Ok(host.to_owned()) } else { Err("the text in brackets is not an IPv6 address") };
     }

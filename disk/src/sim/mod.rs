@@ -115,11 +115,17 @@ pub struct Stall {
 
 impl Stall {
     /// Waits until a call is blocked.
-    pub fn wait_for_somebody(&self) {
+    pub fn wait_for_arrival(&self) {
         let mut state = self.shared.state.lock();
         while state.faults.stalled == 0 {
             self.shared.stalls.wait(&mut state);
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `wait_for_arrival`")]
+    pub fn wait_for_somebody(&self) {
+        self.wait_for_arrival();
     }
 }
 

@@ -147,7 +147,7 @@ fn a_stalled_call_blocks_until_released() {
     let stall = disk.stall(Call::Sync, "file");
     let hanging = file.clone();
     let thread = std::thread::spawn(move || hanging.sync_data());
-    stall.wait_for_somebody();
+    stall.wait_for_arrival();
     file.write_at(&[IoSlice::new(&[2; 512])], 0).expect("writes do not hang");
     assert_eq!(content(&disk.crash(CrashChoice::LoseAll)), [1; 512], "it has not happened");
     drop(stall);

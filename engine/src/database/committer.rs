@@ -43,8 +43,8 @@
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use calamus_disk::error::StorageError;
@@ -53,7 +53,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Durability, WriteError};
 use crate::engine::Engine;
-use crate::journal::Done;
+use crate::journal::completion;
 use crate::journal::{Frame, FrameKind};
 use crate::txn::{Batch, BatchError};
 
@@ -412,14 +412,9 @@ fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), W
     let commit = applied.log_id.map(|log_id| log_id.index);
     let frame = Frame::encode(FrameKind::Record, LogId::new(term, index), commit, engine.last_chain(), staged.payload);
     if durability == Durability::EachCommit || engine.queued_bytes() > DEFERRED_BYTES {
-        let (done, synced) = mpsc::channel();
-        let done: Done = Box::new(move |outcome| {
-            // The receiver waits just below.
-            let _ = done.send(outcome);
-        });
+        let (done, wait) = completion();
         engine.append_inline(vec![frame.clone()], done).map_err(WriteError::NotCommitted)?;
-        let closed = || Err(StorageError::Poisoned("the journal was closed".into()));
-        synced.recv().unwrap_or_else(|_| closed()).map_err(WriteError::Unknown)?;
+        wait().map_err(WriteError::Unknown)?;
     } else {
         // A failed write stops the journal, and the next commit or sync reports it.
         engine.append(vec![frame.clone()], Box::new(drop)).map_err(WriteError::NotCommitted)?;

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -154,11 +154,10 @@ impl Journal {
 
     /// Like [`Self::run_in_order`], but waits for the outcome.
     pub(super) fn run_and_wait(&self, job: InOrder, who: Drainer) -> Result<(), StorageError> {
-        let (sender, outcome) = mpsc::channel();
-        let done: Done = Box::new(move |result| drop(sender.send(result)));
+        let (done, wait) = super::completion();
         self.queue(|state| state.enqueue(Job::InOrder(job), Some(done)))?;
         self.dispatch(who);
-        outcome.recv().unwrap_or_else(|_| Err(panicked()))
+        wait()
     }
 
     /// Truncates the journal after `last`; `None` empties a journal that starts at index 0. The frames become

@@ -154,6 +154,7 @@ pub use handle::Journal;
 pub use open::Scan;
 pub(crate) use reader::WaitOutcome;
 pub(crate) use scrub::BadPart;
+pub(crate) use state::completion;
 pub use state::{Done, InOrder, JournalStats};
 pub use survey::{FrameInfo, SegmentInfo, SpareInfo, Survey, frame_hash, frames, inspect, survey};
 pub use walk::JournalDamage;

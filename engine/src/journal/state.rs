@@ -455,6 +455,12 @@ impl JournalState {
 /// not wait for the journal.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
+/// Returns a callback, and a function that blocks until the callback has run and returns its result.
+pub(crate) fn completion() -> (Done, impl FnOnce() -> Result<(), StorageError>) {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    (Box::new(move |result| drop(sender.send(result))), move || receiver.recv().unwrap_or_else(|_| Err(panicked())))
+}
+
 /// Completion callbacks; each is called exactly once. If their holder panics, they receive an error.
 #[derive(Default)]
 pub(super) struct Completions(VecDeque<Done>);

@@ -54,9 +54,11 @@ enum Command {
     Page(page::PageArgs),
     Salvage(salvage::SalvageArgs),
     Watch(Box<watch::WatchArgs>),
-    /// get, put, del, scan, trees, txn, load, session.
+    /// get, put, del, scan, txn, load, session.
     #[command(flatten)]
     Data(data::DataCommand),
+    /// List the trees.
+    Trees(data::trees::TreesArgs),
 }
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
@@ -93,5 +95,6 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Salvage(args) => salvage::run(&args),
         Command::Watch(args) => watch::run(&args),
         Command::Data(command) => data::run(command),
+        Command::Trees(args) => common::block_on(data::trees::run(args)),
     }
 }

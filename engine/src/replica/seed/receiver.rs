@@ -4,8 +4,8 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use calamus_disk::error::StorageError;
@@ -16,7 +16,7 @@ use super::{SeedChunk, SeedError, SeedManifest, SeedResume, StateTracker};
 use crate::engine::recovery::replay::{for_each_frame, timeline_of};
 use crate::engine::{Core, Engine, Paths, open_store};
 use crate::journal::Frame;
-use crate::journal::{Journal, JournalOptions, LogEnd};
+use crate::journal::{Journal, JournalOptions, LogEnd, completion};
 use crate::store::meta::NodeMeta;
 use crate::store::{AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file, verified_checksum};
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -411,11 +411,11 @@ impl Drop for SeedReceiver {
 fn stop(core: &Core, old: &Store, error: &StorageError) {
     // `Core::fail` would take the store lock, which the caller holds.
     core.failed.lock().get_or_insert_with(|| error.clone());
-    let (sender, stopped) = mpsc::channel();
+    let (done, wait) = completion();
     let why = error.clone();
-    if old.journal.run_in_order(Box::new(move || Err(why)), Box::new(move |result| drop(sender.send(result)))).is_ok() {
+    if old.journal.run_in_order(Box::new(move || Err(why)), done).is_ok() {
         // Wait until the journal has stopped. The result is always an error.
-        let _ = stopped.recv();
+        let _ = wait();
     }
 }
 
@@ -430,9 +430,9 @@ pub(crate) fn append_checked(journal: &Journal, frames: Vec<Frame>) -> Result<()
         let what = format!("frame {} does not follow the one before", frame.log_id());
         return Err(StorageError::corrupted("the seed stream", 0, what));
     }
-    let (done, synced) = mpsc::channel();
-    journal.append(frames, Box::new(move |result| drop(done.send(result))))?;
-    synced.recv().unwrap_or_else(|_| Err(StorageError::Poisoned("the journal was closed".into())))
+    let (done, wait) = completion();
+    journal.append(frames, done)?;
+    wait()
 }
 
 /// Checks every page of the store against its checksum, and all of them against the digest.

@@ -13,7 +13,7 @@ mod load;
 mod put;
 mod scan;
 mod session;
-mod trees;
+pub(super) mod trees;
 mod txn;
 mod txn_json;
 
@@ -49,8 +49,6 @@ pub enum DataCommand {
     Del(del::DelArgs),
     /// Print a range of keys and values in order.
     Scan(scan::ScanArgs),
-    /// List the trees.
-    Trees(trees::TreesArgs),
     /// Run a transaction described in JSON.
     #[command(after_long_help = txn_json::HELP)]
     Txn(txn::TxnArgs),
@@ -165,7 +163,6 @@ async fn execute(command: DataCommand) -> Result<Exit, Failure> {
         DataCommand::Put(args) => put::run(args).await,
         DataCommand::Del(args) => del::run(args).await,
         DataCommand::Scan(args) => scan::run(args).await,
-        DataCommand::Trees(args) => trees::run(args).await,
         DataCommand::Txn(args) => txn::run(args).await,
         DataCommand::Load(args) => load::run(args).await,
         DataCommand::Session(args) => session::close(args).await,

@@ -22,7 +22,7 @@ pub struct TreesArgs {
     data: DataArgs,
 }
 
-pub(super) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
     let listed = client.trees(args.read.read_as(), args.system).await;
     let trees = listed.map_err(|error| args.data.read_failed("trees", &error))?.trees;
