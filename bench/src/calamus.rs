@@ -1,5 +1,5 @@
-//! A few `calamus serve` processes, and how they are spoken to: the plain generated client over a few connections, as for the
-//! rival; so no retry hides an error.
+//! A cluster of `calamus serve` processes. As with etcd, the load uses the generated gRPC client, so no retry hides an
+//! error.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,7 +24,7 @@ pub const LEADER_CONNECTIONS: usize = 4;
 /// Connections to each node that gets share.
 pub const NODE_CONNECTIONS: usize = 2;
 
-/// What is written to.
+/// The tree that the workloads use.
 pub const TREE: &str = "bench";
 
 /// The running cluster.
@@ -42,7 +42,7 @@ pub struct Connections {
 }
 
 impl Calamus {
-    /// Starts so many nodes and waits until all have a vote.
+    /// Starts the nodes and waits until all are voters.
     pub async fn start(binary: &Path, dir: &Path, nodes: usize) -> anyhow::Result<Calamus> {
         // Measure on real disks with the default settings, unless the caller's environment overrides them.
         let environment = std::env::vars().filter(|(name, _)| name.starts_with("CALAMUS_")).collect();
@@ -58,13 +58,14 @@ impl Calamus {
     /// Finds the leader and connects.
     pub async fn refresh(&self) -> anyhow::Result<()> {
         let statuses = self.client.cluster().status(true).await?.members;
-        let leader = statuses.iter().find(|status| status.role() == Role::Leader).context("no node leads")?;
+        let leader =
+            statuses.iter().find(|status| status.role() == Role::Leader).context("the cluster has no leader")?;
         let leader = connect(&leader.address, LEADER_CONNECTIONS).await?;
         let mut all = Vec::new();
         for status in &statuses {
             all.extend(connect(&status.address, NODE_CONNECTIONS).await?);
         }
-        *self.connections.write().expect("no panic while held") = Arc::new(Connections { leader, all });
+        *self.connections.write().expect("the lock is not poisoned") = Arc::new(Connections { leader, all });
         Ok(())
     }
 
@@ -73,20 +74,20 @@ impl Calamus {
         Ok(self.client.cluster().status(true).await?.members)
     }
 
-    /// What the node that leads says of itself.
+    /// The leader's own status.
     pub async fn leader(&self) -> anyhow::Result<NodeStatus> {
         let statuses = self.statuses().await?;
-        statuses.into_iter().find(|status| status.role() == Role::Leader).context("no node leads")
+        statuses.into_iter().find(|status| status.role() == Role::Leader).context("the cluster has no leader")
     }
 
-    /// The length of the value that a node has itself, whatever others have; `None` if the key is not there.
+    /// Reads a key from a node's local state. Returns the value's length, or `None` if the key is missing.
     pub async fn get_local(&self, address: &str, key: Bytes) -> anyhow::Result<Option<usize>> {
         let channel = connect(address, 1).await?.remove(0);
         let request = GetRequest { consistency: Consistency::Local.into(), ..get_request(key) };
         Ok(kv(channel).get(request).await?.into_inner().entry.map(|entry| entry.value.len()))
     }
 
-    /// Puts a value and comes back when it is committed, whatever happens to leaders meanwhile. Not for measurements.
+    /// Commits a put, retrying across leader changes. Not for measurements.
     pub async fn store(&self, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         let txn = Txn::new().put(TREE, key, value).idempotent().deadline(LIMIT);
         self.client.txn(txn).await?;
@@ -100,11 +101,11 @@ impl Calamus {
     }
 
     fn connections(&self) -> Arc<Connections> {
-        self.connections.read().expect("no panic while held").clone()
+        self.connections.read().expect("the lock is not poisoned").clone()
     }
 }
 
-/// Connections with the flow-control windows that the client crate uses as well; the rival's get the same.
+/// Opens connections to Calamus or etcd with the same flow-control windows as the client crate.
 pub async fn connect(address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
     let mut channels = Vec::new();
     for _ in 0..count {
@@ -148,7 +149,7 @@ impl Target for Calamus {
     }
 }
 
-/// `gN/data` and the segments of `gN/journal` are what is written; the rest is small.
+/// Classifies a file for the disk usage report. Only `gN/data` and `gN/journal` are large.
 pub fn file_kind(path: &Path) -> String {
     let text = path.to_string_lossy();
     for kind in ["journal", "data"] {
@@ -159,18 +160,19 @@ pub fn file_kind(path: &Path) -> String {
     text.split('/').next().unwrap_or_default().to_owned()
 }
 
-/// The binary to measure: the one that was named, or the one of this source, built now so that no old one is measured.
+/// Returns the `named` binary, or builds the server from this source tree so that it is never stale.
 pub fn binary(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = named {
-        ensure!(path.is_file(), "{} is no file", path.display());
+        ensure!(path.is_file(), "{} is not a file", path.display());
         return Ok(path.to_owned());
     }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the crate is in a workspace")?;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("cannot find the workspace root")?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo).current_dir(root).args(["build", "--release", "-p", "calamus-server"]).status()?;
-    ensure!(built.success(), "the calamus binary could not be built; --binary names another one");
+    let built =
+        Command::new(cargo).current_dir(root).args(["build", "--profile", "dist", "-p", "calamus-server"]).status()?;
+    ensure!(built.success(), "cannot build calamus; pass a binary with --binary");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    let beside = std::env::current_exe()?.with_file_name("calamus");
-    let found = [target.join("release/calamus"), beside].into_iter().find(|path| path.is_file());
-    found.context("the calamus binary is not where cargo puts it; name it with --binary")
+    let sibling = std::env::current_exe()?.with_file_name("calamus");
+    let found = [target.join("dist/calamus"), sibling].into_iter().find(|path| path.is_file());
+    found.context("cannot find the built calamus binary; pass its path with --binary")
 }

@@ -1,4 +1,4 @@
-//! The load on three nodes, alternating with a rival, and the marks to reach.
+//! Runs the workloads on three nodes, alternating between Calamus and etcd.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,27 +15,27 @@ use crate::calamus::{self, Calamus};
 use crate::etcd::{self, Etcd};
 use crate::process::{Usage, disk_usage, rss_anon, usage};
 use crate::report::{Line, Report};
-use crate::workload::{Measured, Target, WORKLOADS, Workload};
+use crate::workload::{Target, WORKLOADS, Workload, WorkloadResult};
 
-/// How often memory is looked at.
+/// The memory sampling interval.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 
 /// Options of `cluster`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterArgs {
-    /// Run the same load against this system too, alternating.
+    /// Also run each workload against this system, in alternating runs.
     #[arg(long, value_parser = ["etcd"])]
     vs: Option<String>,
-    /// How long each load is measured in each round, in seconds.
+    /// Seconds per workload in each round.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// How often each load is run on each system.
+    /// Number of rounds per workload and system.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Only the loads whose name contains this.
+    /// Run only workloads whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
-    /// Only the rival: to try the program out.
+    /// Skip Calamus, to test the benchmark itself.
     #[arg(long, hide = true, requires = "vs")]
     rival_only: bool,
     /// Print JSON lines.
@@ -53,7 +53,7 @@ struct Subject<T> {
     memory: Memory,
 }
 
-/// The greatest anonymous memory that any of the processes had, in bytes: since the beginning, and since the last look.
+/// The peak anonymous memory of any node, in bytes: overall, and since the last `take_recent_peak`.
 struct Memory {
     most: Arc<[AtomicU64; 2]>,
     stop: Arc<AtomicBool>,
@@ -68,7 +68,7 @@ impl Memory {
         let (shared, stopped) = (most.clone(), stop.clone());
         let sampler = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                // A process that ended is told elsewhere.
+                // `Subject::usages` reports a process exit.
                 let now = pids.iter().filter_map(|pid| rss_anon(*pid).ok()).max().unwrap_or(0);
                 shared.iter().for_each(|most| _ = most.fetch_max(now, Ordering::Relaxed));
                 std::thread::sleep(SAMPLE_EVERY);
@@ -77,11 +77,11 @@ impl Memory {
         Memory { most, stop, sampler: Some(sampler) }
     }
 
-    fn since_last_look(&self) -> u64 {
+    fn take_recent_peak(&self) -> u64 {
         self.most[1].swap(0, Ordering::Relaxed)
     }
 
-    fn throughout(&self) -> u64 {
+    fn overall_peak(&self) -> u64 {
         self.most[0].load(Ordering::Relaxed)
     }
 }
@@ -90,20 +90,20 @@ impl Drop for Memory {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(sampler) = self.sampler.take() {
-            // It cannot panic; and if it did, nothing depends on it here.
+            // A panic in the sampler would not affect cleanup.
             let _ = sampler.join();
         }
     }
 }
 
-/// What the two systems have in common beyond the load.
+/// Cluster state that both systems expose.
 trait Cluster: Target {
     fn nodes(&self) -> &[Node];
-    /// Connects to whoever leads now.
+    /// Connects to the current leader.
     async fn reconnect(&self) -> anyhow::Result<()>;
-    /// Checkpoints that nodes finished since they began, all together, if the system has such a thing.
+    /// The total of completed checkpoints on all nodes, or `None` if the system has no checkpoints.
     async fn checkpoints(&self) -> anyhow::Result<Option<u64>>;
-    /// The newest term: it goes up with each election.
+    /// The latest term. Each election increases it.
     async fn term(&self) -> anyhow::Result<u64>;
 }
 
@@ -147,18 +147,18 @@ impl<T: Cluster> Subject<T> {
         self.target.nodes().iter().map(|node| usage(node.running()?.id())).collect()
     }
 
-    /// Errors are no measurement: what the nodes say of them is shown, as their logs go with their folder.
-    fn complain(&self, measured: &Measured) {
+    /// Prints the first error and the nodes' warnings, because the logs are deleted with the temporary directory.
+    fn print_errors(&self, measured: &WorkloadResult) {
         let first = measured.first_error.as_deref().unwrap_or_default();
         eprintln!("{}: {} errors, the first: {first}", self.name, measured.errors);
         for node in self.target.nodes() {
             let log = tail(node.log());
-            let worse: Vec<&str> = log.lines().filter(|line| !line.contains(" INFO ")).collect();
-            eprintln!("--- {} ---\n{}", node.name(), worse.join("\n"));
+            let warnings: Vec<&str> = log.lines().filter(|line| !line.contains(" INFO ")).collect();
+            eprintln!("--- {} ---\n{}", node.name(), warnings.join("\n"));
         }
     }
 
-    /// Space by kind of file, of all nodes.
+    /// Disk usage by file kind, summed over all nodes.
     fn files(&self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();
         for node in self.target.nodes() {
@@ -169,16 +169,16 @@ impl<T: Cluster> Subject<T> {
         all
     }
 
-    /// One run of one load, and what it cost.
+    /// Runs a workload once and records its resource usage.
     async fn measure(&self, workload: &Workload, length: Duration, seed: u64) -> anyhow::Result<Line> {
         self.target.reconnect().await?;
         workload.prepare(&self.target).await?;
-        self.memory.since_last_look();
+        self.memory.take_recent_peak();
         let (before, checkpoints) = (self.usages()?, self.target.checkpoints().await?);
         let term = self.target.term().await?;
-        let measured: Measured = workload.run(&self.target, length, seed).await?;
+        let measured: WorkloadResult = workload.run(&self.target, length, seed).await?;
         if measured.errors > 0 {
-            self.complain(&measured);
+            self.print_errors(&measured);
         }
         let (after, checkpoints_after) = (self.usages()?, self.target.checkpoints().await?);
         let cost = |(before, after): (&Usage, &Usage)| Usage {
@@ -194,7 +194,7 @@ impl<T: Cluster> Subject<T> {
             checkpoints: checkpoints.zip(checkpoints_after).map(|(before, after)| after.saturating_sub(before)),
             elections: self.target.term().await?.saturating_sub(term),
             files: self.files(),
-            rss_anon_most: self.memory.since_last_look(),
+            rss_anon_most: self.memory.take_recent_peak(),
         })
     }
 }
@@ -219,7 +219,7 @@ pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
         let (mut ours, mut theirs): (Option<Line>, Option<Line>) = (None, None);
         for round in 0..args.rounds {
             let seed = u64::from(round) + 1;
-            // In turn one and the other goes first: what one leaves for the background disturbs both alike.
+            // Alternate which system runs first, so that leftover background work affects both equally.
             for turn in 0..2 {
                 if (turn + round) % 2 == 0 {
                     if let Some(calamus) = &calamus {
@@ -232,7 +232,7 @@ pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
         }
         report.workload(ours, theirs);
     }
-    let memory = calamus.as_ref().map(|calamus| calamus.memory.throughout());
+    let memory = calamus.as_ref().map(|calamus| calamus.memory.overall_peak());
     report.end(memory);
     Ok(())
 }

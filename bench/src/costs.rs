@@ -1,7 +1,6 @@
-//! What sessions and watchers cost those who write: the same puts on one cluster, plain, in sessions, and beside watchers, in
-//! turn.
+//! Measures how sessions and watchers affect write throughput. The same puts run on one cluster in each mode.
 //!
-//! Watchers run in this process, on the same processors: what they do with what they get is a part of what is measured.
+//! The watchers run in this process and share the CPUs, so the results include their event handling.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,42 +14,42 @@ use tokio::task::JoinSet;
 
 use crate::Common;
 use crate::calamus::{self, Calamus, TREE, kv, put_request};
-use crate::workload::{Measured, Target, WORKLOADS, Workload};
+use crate::workload::{Target, WORKLOADS, Workload, WorkloadResult};
 
-/// Until watchers must have caught up with what was written.
+/// The timeout for watchers to catch up after the load stops.
 const CATCH_UP: Duration = Duration::from_secs(60);
 
 /// Options of `costs`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CostsArgs {
-    /// How long each kind is measured in each round, in seconds.
+    /// Seconds per mode in each round.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// How often each kind is run.
+    /// Number of rounds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// How many watchers of all changes there are, one kind for each number.
+    /// Watcher counts to measure. Each watcher receives every change.
     #[arg(long, value_delimiter = ',', default_value = "1,10,100")]
     watchers: Vec<usize>,
     #[command(flatten)]
     common: Common,
 }
 
-/// How the puts are done.
+/// The mode in which the puts run.
 #[derive(Clone, Copy)]
-enum Kind {
+enum Mode {
     Plain,
     InSessions,
     Watched(usize),
 }
 
-impl Kind {
+impl Mode {
     fn name(self) -> String {
         match self {
-            Kind::Plain => "plain".to_owned(),
-            Kind::InSessions => "in sessions".to_owned(),
-            Kind::Watched(1) => "1 watcher".to_owned(),
-            Kind::Watched(count) => format!("{count} watchers"),
+            Mode::Plain => "plain".to_owned(),
+            Mode::InSessions => "in sessions".to_owned(),
+            Mode::Watched(1) => "1 watcher".to_owned(),
+            Mode::Watched(count) => format!("{count} watchers"),
         }
     }
 }
@@ -58,7 +57,7 @@ impl Kind {
 /// Each client puts in a session of its own.
 struct InSessions {
     calamus: Arc<Calamus>,
-    /// By client: the session, and the last sequence.
+    /// Each client's session id and last sequence number.
     sessions: Vec<(u64, AtomicU64)>,
 }
 
@@ -78,7 +77,7 @@ impl Target for InSessions {
         let (id, last) = &self.sessions[client];
         let sequence = last.fetch_add(1, Ordering::Relaxed) + 1;
         let mut request = put_request(key, value);
-        // A client is a closed loop: it has its answers to all before.
+        // Clients are closed loops, so all earlier requests have been answered.
         request.session = Some(TxnSession { id: *id, sequence, lowest_unanswered: sequence });
         kv(self.calamus.leader_channel(client)).txn(request).await?;
         Ok(())
@@ -89,11 +88,11 @@ impl Target for InSessions {
     }
 }
 
-/// Programs that take every change with its value, from all nodes in turn.
+/// Watchers that receive every change with its value, spread over all nodes.
 struct Watchers {
-    /// How far each is, as a txn id.
+    /// The txn id that each watcher has reached.
     positions: Arc<[AtomicU64]>,
-    /// Transactions that came, of all together.
+    /// The total of transactions received by all watchers.
     events: Arc<AtomicU64>,
     running: JoinSet<anyhow::Result<()>>,
 }
@@ -107,7 +106,7 @@ impl Watchers {
         let mut running = JoinSet::new();
         for watcher in 0..count {
             let mut watch = client.watch(TREE, WatchOptions::default());
-            // From the first answer on nothing is missed.
+            // The first event confirms that the watch is established.
             watch.next_event().await?;
             let (positions, events) = (positions.clone(), events.clone());
             running.spawn(async move {
@@ -115,7 +114,7 @@ impl Watchers {
                     if let WatchEvent::Txn(_) = watch.next_event().await? {
                         events.fetch_add(1, Ordering::Relaxed);
                     }
-                    let position = watch.position().context("it has begun")?;
+                    let position = watch.position().context("the watch has no position")?;
                     positions[watcher].store(position.txn_id, Ordering::Relaxed);
                 }
             });
@@ -123,14 +122,14 @@ impl Watchers {
         Ok(Watchers { positions, events, running })
     }
 
-    /// Waits until all have what is committed up to a transaction. Returns how many transactions came in all.
+    /// Waits until every watcher reaches `txn_id`. Returns the total of transactions received.
     async fn end(mut self, txn_id: u64) -> anyhow::Result<u64> {
         let begun = Instant::now();
         while self.positions.iter().any(|position| position.load(Ordering::Relaxed) < txn_id) {
             if let Some(ended) = self.running.try_join_next() {
                 ended??;
             }
-            ensure!(begun.elapsed() < CATCH_UP, "a watcher is behind txn {txn_id} after {CATCH_UP:?}");
+            ensure!(begun.elapsed() < CATCH_UP, "a watcher has not reached txn {txn_id} after {CATCH_UP:?}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         self.running.shutdown().await;
@@ -138,16 +137,16 @@ impl Watchers {
     }
 }
 
-/// What one kind has come to.
-struct Line {
-    kind: Kind,
-    measured: Measured,
+/// The results of one mode.
+struct ModeResult {
+    mode: Mode,
+    measured: WorkloadResult,
     rates: Vec<f64>,
-    /// Transactions that watchers got, all rounds together.
+    /// Transactions delivered to watchers over all rounds.
     events: u64,
 }
 
-impl Line {
+impl ModeResult {
     fn median_rate(&self) -> f64 {
         let mut rates = self.rates.clone();
         rates.sort_by(f64::total_cmp);
@@ -155,31 +154,31 @@ impl Line {
     }
 }
 
-/// Measures in turn, and prints medians and their ratios to the plain puts.
+/// Runs each mode and prints its median rate and the ratio to plain puts.
 pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
     let dir = args.common.temp_dir()?;
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let calamus = Arc::new(Calamus::start(&binary, dir.path(), 3).await?);
     let workload = WORKLOADS[1];
-    let kinds =
-        [Kind::Plain, Kind::InSessions].into_iter().chain(args.watchers.iter().map(|count| Kind::Watched(*count)));
-    let empty = |kind| Line { kind, measured: Measured::new(), rates: Vec::new(), events: 0 };
-    let mut lines: Vec<Line> = kinds.map(empty).collect();
+    let modes =
+        [Mode::Plain, Mode::InSessions].into_iter().chain(args.watchers.iter().map(|count| Mode::Watched(*count)));
+    let empty = |mode| ModeResult { mode, measured: WorkloadResult::new(), rates: Vec::new(), events: 0 };
+    let mut lines: Vec<ModeResult> = modes.map(empty).collect();
     let length = Duration::from_secs(args.seconds);
-    // The tree is there before anybody watches it.
+    // Create the tree before the watchers start.
     calamus.store("warm".into(), "up".into()).await?;
     for round in 0..args.rounds {
-        // Each goes first in turn: what one leaves for the background disturbs all alike.
+        // Rotate the order, so that leftover background work affects all modes equally.
         lines.rotate_left(1);
         for line in &mut lines {
-            let (measured, events) = measure(&calamus, line.kind, &workload, length, u64::from(round) + 1).await?;
-            ensure!(measured.errors == 0, "{}: {:?}", line.kind.name(), measured.first_error);
+            let (measured, events) = measure(&calamus, line.mode, &workload, length, u64::from(round) + 1).await?;
+            ensure!(measured.errors == 0, "{}: {:?}", line.mode.name(), measured.first_error);
             line.rates.push(measured.operations_a_second());
             line.measured.add(&measured);
             line.events += events;
         }
     }
-    while !matches!(lines[0].kind, Kind::Plain) {
+    while !matches!(lines[0].mode, Mode::Plain) {
         lines.rotate_left(1);
     }
     let plain = lines[0].median_rate();
@@ -188,7 +187,7 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
         let (rate, measured) = (line.median_rate(), &line.measured);
         println!(
             "{:<14} {rate:>8.0} op/s   x {:.2}   p50 {:>6.2} ms   p99 {:>6.2} ms   {:>9.0} transactions a second to watchers",
-            line.kind.name(),
+            line.mode.name(),
             rate / plain,
             measured.quantile(0.5),
             measured.quantile(0.99),
@@ -200,19 +199,19 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
 
 async fn measure(
     calamus: &Arc<Calamus>,
-    kind: Kind,
+    mode: Mode,
     workload: &Workload,
     length: Duration,
     seed: u64,
-) -> anyhow::Result<(Measured, u64)> {
+) -> anyhow::Result<(WorkloadResult, u64)> {
     calamus.refresh().await?;
-    match kind {
-        Kind::Plain => Ok((workload.run(calamus, length, seed).await?, 0)),
-        Kind::InSessions => {
+    match mode {
+        Mode::Plain => Ok((workload.run(calamus, length, seed).await?, 0)),
+        Mode::InSessions => {
             let target = Arc::new(InSessions::open(calamus.clone(), workload.clients).await?);
             Ok((workload.run(&target, length, seed).await?, 0))
         }
-        Kind::Watched(count) => {
+        Mode::Watched(count) => {
             let watchers = Watchers::begin(calamus, count).await?;
             let measured = workload.run(calamus, length, seed).await?;
             let last = calamus.leader().await?.applied_txn;

@@ -1,8 +1,7 @@
-//! A few etcd processes, and how they are spoken to: etcd's own gRPC interface through a generated client, over as many
-//! connections as Calamus gets.
+//! An etcd cluster, accessed through a generated gRPC client with as many connections as Calamus uses.
 //!
-//! etcd runs with its defaults (each commit is synced on a quorum before it is answered, reads are linearizable) but for two
-//! things that only help it: the space limit of 2 GiB is raised, so that a long run is not refused, and it logs errors only.
+//! etcd runs with its defaults: a quorum syncs each commit before the response, and reads are linearizable. Two
+//! settings differ, both in etcd's favour. The 2 GiB quota is raised so that long runs fit, and only errors are logged.
 
 use std::path::Path;
 use std::sync::{Arc, RwLock};
@@ -17,7 +16,7 @@ use tonic::transport::Channel;
 use crate::calamus::{Connections, LEADER_CONNECTIONS, NODE_CONNECTIONS, connect};
 use crate::workload::Target;
 
-/// The messages and clients of the part of etcd's interface that is used.
+/// Generated messages and clients.
 #[allow(clippy::all, missing_docs, rust_2018_idioms, unused)]
 mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
@@ -30,8 +29,8 @@ use etcdserverpb::{MemberAddRequest, MemberRemoveRequest, PutRequest, RangeReque
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const QUOTA_BYTES: u64 = 16 << 30;
-/// Larger than any answer here.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+/// Larger than any response in these benchmarks.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The running cluster.
 pub struct Etcd {
@@ -46,8 +45,8 @@ pub struct Added {
 }
 
 impl Etcd {
-    /// Starts so many members and waits for a leader. They take a snapshot after so many entries, by default as many as etcd
-    /// takes by itself.
+    /// Starts `count` members and waits for a leader. `snapshot_count` overrides the number of entries between
+    /// snapshots.
     pub async fn start(dir: &Path, count: usize, snapshot_count: Option<u64>) -> anyhow::Result<Etcd> {
         let mut flags = vec![format!("--quota-backend-bytes={QUOTA_BYTES}")];
         flags.extend(snapshot_count.map(|count| format!("--snapshot-count={count}")));
@@ -57,23 +56,23 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Asks for a new member and starts it. Returns when it was asked for.
+    /// Adds and starts a member. Also returns the time of the successful request.
     pub async fn add(&self) -> anyhow::Result<(Added, Instant)> {
         let peer = format!("http://{}", free_address()?);
         let request = MemberAddRequest { peer_urls: vec![peer.clone()] };
         let (added, began) = self.change(async |mut cluster| cluster.member_add(request.clone()).await).await?;
-        let id = added.member.context("a member was added")?.id;
+        let id = added.member.context("the response has no member")?.id;
         Ok((Added { node: self.cluster.start_extra(&peer)?, id }, began))
     }
 
-    /// Removes a member that was added, and ends it.
-    pub async fn take_out(&self, mut added: Added) -> anyhow::Result<()> {
+    /// Removes an added member and stops its process.
+    pub async fn remove_node(&self, mut added: Added) -> anyhow::Result<()> {
         self.change(async |mut cluster| cluster.member_remove(MemberRemoveRequest { id: added.id }).await).await?;
         Ok(added.node.wipe()?)
     }
 
-    /// Changes who is a member. A cluster refuses that until all its members have been connected for some seconds, so it is asked
-    /// again. Returns the answer, and when that was asked for.
+    /// Retries a membership change, which etcd rejects until all members have been connected for a few seconds. Returns
+    /// the response and the time of the successful request.
     async fn change<T>(
         &self,
         ask: impl AsyncFn(ClusterClient<Channel>) -> Result<tonic::Response<T>, tonic::Status>,
@@ -83,7 +82,7 @@ impl Etcd {
         loop {
             let began = Instant::now();
             match ask(cluster.clone()).await {
-                Ok(answer) => return Ok((answer.into_inner(), began)),
+                Ok(response) => return Ok((response.into_inner(), began)),
                 Err(status) if trying.elapsed() > CHANGE_TIMEOUT => return Err(status.into()),
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
@@ -95,7 +94,7 @@ impl Etcd {
         Ok(status(&self.connections().leader[0]).await?.raft_applied_index)
     }
 
-    /// The term that the leader is in.
+    /// The leader's term.
     pub async fn leader_term(&self) -> anyhow::Result<u64> {
         Ok(status(&self.connections().leader[0]).await?.raft_term)
     }
@@ -111,23 +110,23 @@ impl Etcd {
             }
             all.extend(channels);
         }
-        let leader = connect(leader.context("no member leads")?, LEADER_CONNECTIONS).await?;
-        *self.connections.write().expect("no panic while held") = Arc::new(Connections { leader, all });
+        let leader = connect(leader.context("the cluster has no leader")?, LEADER_CONNECTIONS).await?;
+        *self.connections.write().expect("the lock is not poisoned") = Arc::new(Connections { leader, all });
         Ok(())
     }
 
     fn connections(&self) -> Arc<Connections> {
-        self.connections.read().expect("no panic while held").clone()
+        self.connections.read().expect("the lock is not poisoned").clone()
     }
 }
 
 impl Added {
-    /// The index of the last entry that it has applied.
+    /// The member's applied index.
     pub async fn applied(&self) -> anyhow::Result<u64> {
         Ok(status(&self.node.channel()).await?.raft_applied_index)
     }
 
-    /// The length of the value that it has itself, whatever others have.
+    /// Reads a key from the member's local state and returns the value's length.
     pub async fn get_local(&self, key: Bytes) -> anyhow::Result<Option<usize>> {
         get(self.node.channel(), RangeRequest { key, serializable: true }).await
     }
@@ -138,9 +137,9 @@ async fn status(channel: &Channel) -> anyhow::Result<StatusResponse> {
 }
 
 async fn get(channel: Channel, request: RangeRequest) -> anyhow::Result<Option<usize>> {
-    let mut kv = KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-    let answer = kv.range(request).await?.into_inner();
-    Ok(answer.kvs.first().map(|found| found.value.len()))
+    let mut kv = KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let response = kv.range(request).await?.into_inner();
+    Ok(response.kvs.first().map(|found| found.value.len()))
 }
 
 impl Target for Etcd {
@@ -158,7 +157,7 @@ impl Target for Etcd {
     }
 }
 
-/// The write-ahead log, and the snapshots and the store.
+/// Classifies a file as write-ahead log, or as snapshots and store.
 pub fn file_kind(path: &Path) -> String {
     match path.components().nth(1) {
         Some(part) => part.as_os_str().to_string_lossy().into_owned(),

@@ -1,20 +1,20 @@
-//! Measures Calamus, and a rival beside it.
+//! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a performance target.
 //!
 //! ```text
-//! cluster    the load on three nodes, alternating with a rival; the marks to reach
-//! restart    how fast a node is back
-//! engine     the engine alone, beside other embedded ones
+//! cluster    puts and gets on three nodes, compared with etcd
+//! restart    node restart time
+//! engine     the embedded engine, compared with other engines
 //! readers    opening and dropping read transactions
-//! space      how large the data file gets under random changes
-//! backup     backups, restores, seedings beside a copy of the same bytes; adding a node, beside a rival
-//! pacing     what checkpoints do to the latency of commits
-//! costs      what sessions and watchers cost those who write
-//! transfer   what a transfer of leadership does to writers
-//! workload   what is put and read, by how many: one program for every system
-//! calamus    three `calamus serve` processes and how they are spoken to
-//! etcd       three etcd processes and how they are spoken to
-//! process    what the kernel reports about a process
-//! report     lines, ratios, marks
+//! space      data file growth under random changes
+//! backup     backup, restore, seeding and adding a node
+//! pacing     commit latency during checkpoints
+//! costs      write overhead of sessions and watchers
+//! transfer   write stalls during leadership transfers
+//! workload   the load generator for all systems
+//! calamus    a Calamus cluster and its client
+//! etcd       an etcd cluster and its client
+//! process    resource usage of a process
+//! report     prints results, ratios and marks
 //! ```
 
 mod backup;
@@ -37,7 +37,7 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 #[derive(Debug, Parser)]
-#[command(name = "calamus-bench", about = "Measures Calamus, and a rival beside it")]
+#[command(name = "calamus-bench", about = "Benchmarks Calamus and compares it with other systems")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -45,23 +45,23 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Puts and gets on three nodes: operations a second, latencies, and what they cost.
+    /// Measure throughput, latency and resource usage of puts and gets on three nodes.
     Cluster(cluster::ClusterArgs),
-    /// A clean restart with 1 GiB of data, and one after kill -9 with 256 MiB of journal to replay.
+    /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal to replay.
     Restart(restart::RestartArgs),
-    /// The engine alone, beside LMDB, redb and fjall.
+    /// Compare the embedded engine with LMDB, redb and fjall.
     Engine(engine::EngineArgs),
-    /// What it costs to open a read transaction and to drop it.
+    /// Time opening and dropping read transactions.
     Readers(readers::ReadersArgs),
-    /// How large the data file gets under random changes, and how fast free runs are found in a large one.
+    /// Measure data file growth under random changes, and allocation speed in a large file.
     Space(space::SpaceArgs),
-    /// Backups, restores and seedings beside a copy of the same bytes, and what they do to writers; adding a node.
+    /// Measure backup, restore and seeding, their effect on writers, and the time to add a node.
     Backup(backup::BackupArgs),
-    /// The latency of commits without a checkpoint, and beside one.
+    /// Measure commit latency with and without a concurrent checkpoint.
     Pacing(pacing::PacingArgs),
-    /// Puts on three nodes: plain, in sessions, and beside watchers.
+    /// Measure the write overhead of sessions and watchers on three nodes.
     Costs(costs::CostsArgs),
-    /// Transfers of leadership at half of the load that the cluster can carry: how long writers stall.
+    /// Measure write stalls during leadership transfers at half of the maximum load.
     Transfer(transfer::TransferArgs),
     #[command(hide = true)]
     EngineWindow(engine::WindowArgs),
@@ -69,14 +69,13 @@ enum Command {
     BackupFill(backup::FillArgs),
 }
 
-/// What commands that start nodes need.
+/// Options shared by the commands that start nodes.
 #[derive(Clone, Debug, clap::Args)]
 struct Common {
-    /// The folder for data; a new one within it is used and removed. By default the build's target folder: it is on a disk, as
-    /// /tmp may not be.
+    /// Parent of the temporary data directory. Defaults to the build's target directory, because /tmp may be in memory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// The `calamus` binary; by default it is built from this source.
+    /// The `calamus` binary. By default it is built from this source tree with `--profile dist`.
     #[arg(long)]
     binary: Option<PathBuf>,
 }
@@ -92,9 +91,9 @@ impl Common {
 fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
     if cfg!(debug_assertions) {
-        eprintln!("this is a debug build: its numbers mean nothing (cargo run --release -p calamus-bench -- ...)");
+        eprintln!("debug build: results are not meaningful; use cargo run --profile dist -p calamus-bench -- ...");
     }
-    // These have no use for a runtime, nor should one's threads be beside them; what a part of them needs it makes.
+    // Runtime threads would disturb these commands. `backup` creates a runtime for the parts that need it.
     let command = match cli.command {
         Command::Engine(args) => return engine::run(args),
         Command::EngineWindow(args) => return engine::run_window(&args),
@@ -117,12 +116,12 @@ fn main() -> anyhow::Result<()> {
             | Command::Space(_)
             | Command::Backup(_)
             | Command::BackupFill(_)
-            | Command::Pacing(_) => unreachable!("done above"),
+            | Command::Pacing(_) => unreachable!("handled above"),
         }
     })
 }
 
-/// Runs what starts processes. Ended from outside, everything is dropped too: so the children end.
+/// Runs a benchmark that starts child processes. A termination signal drops the future, which stops the children.
 fn until_ended(run: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {

@@ -1,5 +1,5 @@
-//! What checkpoints do to the latency of commits: one put a commit, one thread, first without a checkpoint, then with
-//! checkpoints as the engine paces them, then with checkpoints at full speed.
+//! Measures how checkpoints affect commit latency. One thread commits single puts without checkpoints, with paced
+//! checkpoints, and with checkpoints at full speed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,46 +16,45 @@ const TREE: &str = "t";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct PacingArgs {
-    /// The folder for data; a new one within it is used and removed. By default the build's target folder.
+    /// Parent of the temporary data directory. Defaults to the build's target directory.
     #[arg(long)]
     dir: Option<std::path::PathBuf>,
-    /// Entries of 256 B that are there before.
+    /// Entries of 256 B to preload.
     #[arg(long, default_value_t = 200_000)]
     entries: u64,
-    /// The length of each part.
+    /// Seconds per checkpoint mode.
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// A checkpoint is due when the journal has grown by so many bytes.
+    /// Journal bytes between checkpoints.
     #[arg(long, default_value_t = 8 << 20)]
     interval_bytes: u64,
 }
 
-/// How checkpoints are run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Checkpoints {
+enum PacingMode {
     None,
     Paced,
     FullSpeed,
 }
 
 pub fn run(args: &PacingArgs) -> Result<()> {
-    ensure!(args.entries > 0 && args.seconds > 0.0, "entries and seconds are above 0");
+    ensure!(args.entries > 0 && args.seconds > 0.0, "entries and seconds must be greater than 0");
     println!(
         "{:<34} {:>9} {:>10} {:>10} {:>10} {:>10} {:>12}",
-        "commits", "number", "p50 us", "p99 us", "p99.9 us", "most ms", "checkpoints"
+        "commits", "number", "p50 us", "p99 us", "p99.9 us", "max ms", "checkpoints"
     );
     for (name, checkpoints) in
-        [("no checkpoint", Checkpoints::None), ("paced", Checkpoints::Paced), ("at full speed", Checkpoints::FullSpeed)]
+        [("no checkpoint", PacingMode::None), ("paced", PacingMode::Paced), ("at full speed", PacingMode::FullSpeed)]
     {
         part(args, name, checkpoints)?;
     }
     Ok(())
 }
 
-fn part(args: &PacingArgs, name: &str, checkpoints: Checkpoints) -> Result<()> {
+fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
     let within = args.dir.clone().unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../target").into());
     let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(within)?;
-    let interval = if checkpoints == Checkpoints::Paced { args.interval_bytes } else { u64::MAX };
+    let interval = if checkpoints == PacingMode::Paced { args.interval_bytes } else { u64::MAX };
     let mut options = EngineOptions::default();
     options.checkpoint_journal_bytes = interval;
     options.version_bytes_limit = 1 << 30;
@@ -72,12 +71,12 @@ fn part(args: &PacingArgs, name: &str, checkpoints: Checkpoints) -> Result<()> {
     let before = database.engine().status().checkpoints;
 
     let stop = AtomicBool::new(false);
-    let (mut beside, mut apart) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
+    let (mut during, mut between) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
     std::thread::scope(|scope| -> Result<()> {
-        let hasty = scope.spawn(|| -> Result<()> {
+        let checkpointer = scope.spawn(|| -> Result<()> {
             let written = || database.engine().status().journal_bytes_written;
             let mut last = written();
-            while checkpoints == Checkpoints::FullSpeed && !stop.load(Ordering::Relaxed) {
+            while checkpoints == PacingMode::FullSpeed && !stop.load(Ordering::Relaxed) {
                 if written() - last >= args.interval_bytes {
                     last = written();
                     database.engine().checkpoint()?;
@@ -95,18 +94,18 @@ fn part(args: &PacingArgs, name: &str, checkpoints: Checkpoints) -> Result<()> {
                 let commit = Instant::now();
                 database.write(|txn| txn.put(TREE, key, &value).map(drop))?;
                 let micros = u64::try_from(commit.elapsed().as_micros())?;
-                if running || database.engine().is_checkpointing() { &mut beside } else { &mut apart }
+                if running || database.engine().is_checkpointing() { &mut during } else { &mut between }
                     .record(micros)?;
             }
             Ok(())
         };
         let done = put();
         stop.store(true, Ordering::Relaxed);
-        hasty.join().expect("the thread of checkpoints does not panic")?;
+        checkpointer.join().expect("the checkpoint thread does not panic")?;
         done
     })?;
     let finished = database.engine().status().checkpoints - before;
-    for (what, times) in [("", &apart), (", beside a checkpoint", &beside)] {
+    for (what, times) in [("", &between), (", beside a checkpoint", &during)] {
         if !times.is_empty() {
             println!(
                 "{:<34} {:>9} {:>10} {:>10} {:>10} {:>10.1} {:>12}",

@@ -10,22 +10,22 @@ use anyhow::Context;
 /// The unit of CPU times in /proc on Linux.
 const TICKS_A_SECOND: f64 = 100.0;
 
-/// What a process has used so far.
+/// The cumulative resource usage of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     pub cpu_seconds: f64,
-    /// As /proc/PID/io says: where the page cache holds a file in large folios (a preallocated journal), the kernel counts a whole
-    /// folio for each small write, many times what reaches the device (seen: 2.1 GB counted, 0.2 GB on the device).
+    /// From /proc/PID/io. The kernel charges a whole folio for each small write, so this overstates writes to a file
+    /// cached in large folios, such as a preallocated journal. One run counted 2.1 GB for 0.2 GB on the device.
     pub written_bytes: u64,
 }
 
-/// CPU time and bytes written of a process since it began.
+/// Returns the usage of a process since it started.
 pub fn usage(pid: u32) -> anyhow::Result<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     Ok(Usage {
-        cpu_seconds: parse_cpu_seconds(&stat).with_context(|| format!("/proc/{pid}/stat is not understood"))?,
-        written_bytes: parse_field(&io, "write_bytes:").with_context(|| format!("/proc/{pid}/io is not understood"))?,
+        cpu_seconds: parse_cpu_seconds(&stat).with_context(|| format!("/proc/{pid}/stat cannot be parsed"))?,
+        written_bytes: parse_field(&io, "write_bytes:").with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
     })
 }
 
@@ -49,12 +49,12 @@ fn parse_field(text: &str, name: &str) -> Option<u64> {
     line[name.len()..].split_whitespace().next()?.parse().ok()
 }
 
-/// The space that files take on the disk, by the folder (or file) that `kind` names for a path within `dir`.
+/// Sums the disk usage under `dir`, grouped by the `kind` of each file's relative path.
 pub fn disk_usage(dir: &Path, kind: fn(&Path) -> String) -> BTreeMap<String, u64> {
     let mut sizes = BTreeMap::new();
     let mut folders = vec![dir.to_owned()];
     while let Some(folder) = folders.pop() {
-        // Files come and go while the system runs.
+        // The running system may delete files concurrently.
         let Ok(entries) = fs::read_dir(&folder) else { continue };
         for entry in entries.flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_says_is_understood() {
+    fn parses_proc_files() {
         let stat = "12 (a) b) S 1 2 3 4 5 6 7 8 9 10 250 50 0 0 20 0";
         assert_eq!(parse_cpu_seconds(stat), Some(3.0));
         assert_eq!(parse_cpu_seconds("12 (a"), None);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_usage_is_by_kind() {
+    fn disk_usage_is_grouped_by_kind() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("a")).unwrap();
         fs::write(dir.path().join("a/x"), vec![1; 10_000]).unwrap();

@@ -1,5 +1,4 @@
-//! What it costs to open a read transaction and to drop it: each apart, over batches that are open at once, and both
-//! together, one reader at a time.
+//! Times opening and dropping read transactions: separately in batches, and together for one reader at a time.
 
 use std::hint::black_box;
 use std::path::PathBuf;
@@ -11,28 +10,28 @@ use calamus_engine::Database;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReadersArgs {
-    /// The folder for data; a new one within it is used and removed.
+    /// Parent of the temporary data directory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// How often each thread opens and drops one.
+    /// Read transactions that each thread opens and drops.
     #[arg(long, default_value_t = 2_000_000)]
     rounds: usize,
-    /// How many each thread has open at once, where opening and dropping are measured apart.
+    /// Readers that each thread holds at once when opening and dropping are timed separately.
     #[arg(long, default_value_t = 100)]
     batch: usize,
-    /// How many readers are open meanwhile.
+    /// Additional readers that stay open throughout.
     #[arg(long, default_value_t = 0)]
     held: usize,
 }
 
-/// What opening and dropping cost, in nanoseconds a reader.
+/// Times in nanoseconds per reader.
 #[derive(Clone, Copy)]
 struct Nanos {
-    /// One opened and dropped, then the next.
+    /// Opening and immediately dropping a reader.
     both: f64,
-    /// Of a batch that is open at once: opening each into a place that is there already.
+    /// Opening a reader of a batch, with its slot already allocated.
     open: f64,
-    /// Dropping them, in the same order.
+    /// Dropping a reader of a batch, in opening order.
     drop: f64,
 }
 
@@ -46,7 +45,7 @@ fn nanos_each(started: Instant, count: usize) -> f64 {
     started.elapsed().as_nanos() as f64 / count as f64
 }
 
-/// Measures one thread. The clock is read once a batch, so that it costs a reader next to nothing.
+/// Measures one thread. Timing whole batches keeps the clock overhead negligible.
 fn measure(database: &Database, rounds: usize, batch: usize) -> Nanos {
     let started = Instant::now();
     for _ in 0..rounds {
@@ -56,7 +55,7 @@ fn measure(database: &Database, rounds: usize, batch: usize) -> Nanos {
     let mut readers = Vec::with_capacity(batch);
     let (mut open, mut drop) = (0.0, 0.0);
     let batches = (rounds / batch).max(1);
-    // The first is not counted: it makes the places.
+    // The first batch allocates the slots and is not counted.
     for number in 0..=batches {
         let started = Instant::now();
         for _ in 0..batch {
@@ -82,8 +81,8 @@ fn measure_threads(database: &Database, threads: usize, rounds: usize, batch: us
     };
     std::thread::scope(|scope| {
         let running: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
-        let each = running.into_iter().map(|thread| thread.join().expect("a thread that measures"));
-        each.reduce(Nanos::slower).expect("there is one")
+        let each = running.into_iter().map(|thread| thread.join().expect("a reader does not panic"));
+        each.reduce(Nanos::slower).expect("at least one thread ran")
     })
 }
 

@@ -1,31 +1,31 @@
-//! Lines, ratios, and the marks to reach.
+//! Prints results, ratios and marks (performance targets).
 
 use std::collections::BTreeMap;
 
 use serde_json::json;
 
 use crate::process::Usage;
-use crate::workload::{Measured, Workload};
+use crate::workload::{Workload, WorkloadResult};
 
-/// The most anonymous memory that a node may take, in bytes.
+/// The limit on a node's anonymous memory, in bytes.
 const RSS_ANON_MARK: u64 = 512 << 20;
 
-/// One load on one system, all rounds together.
+/// The results of one workload on one system over all rounds.
 #[derive(Clone, Debug)]
 pub struct Line {
     pub system: &'static str,
     pub workload: Workload,
     pub rounds: u32,
-    pub measured: Measured,
-    /// By node.
+    pub measured: WorkloadResult,
+    /// Resource usage per node.
     pub usage: Vec<Usage>,
-    /// Finished on all nodes together; `None` if the system has none.
+    /// The total of completed checkpoints on all nodes, or `None` if the system has no checkpoints.
     pub checkpoints: Option<u64>,
-    /// Terms that began.
+    /// The number of new terms.
     pub elections: u64,
-    /// Space on the disk by kind of file at the end, all nodes together.
+    /// Final disk usage by file kind, summed over all nodes.
     pub files: BTreeMap<String, u64>,
-    /// The most that any node had, in bytes.
+    /// The peak anonymous memory of any node, in bytes.
     pub rss_anon_most: u64,
 }
 
@@ -52,7 +52,7 @@ impl Line {
         let checkpoints = self.checkpoints.map_or("-".to_owned(), |count| count.to_string());
         let mut text = format!(
             "{:<8} {:<23} {:>9.0} op/s   p50 {:>8.2} ms   p99 {:>8.2} ms\n         keys {}, checkpoints {checkpoints}, \
-             elections {}, written MB by node {}, on disk MB {}, CPU s by node {}, RssAnon MB most {}",
+             elections {}, written MB by node {}, on disk MB {}, CPU s by node {}, RssAnon MB max {}",
             self.system,
             self.workload.name,
             m.operations_a_second(),
@@ -89,12 +89,12 @@ fn mb(bytes: u64) -> String {
     format!("{:.1}", bytes as f64 / 1e6)
 }
 
-/// A mark, and what was found.
+/// A performance target and the measured value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mark {
     pub what: String,
     pub found: f64,
-    /// At least (or else at most) this.
+    /// Whether `bound` is a minimum rather than a maximum.
     pub at_least: bool,
     pub bound: f64,
 }
@@ -115,7 +115,7 @@ impl Mark {
     }
 }
 
-/// What is printed, as it comes.
+/// Prints results as they arrive and collects the final summary.
 pub struct Report {
     json: bool,
     ratios: Vec<String>,
@@ -127,7 +127,7 @@ impl Report {
         Report { json, ratios: Vec::new(), marks: Vec::new() }
     }
 
-    /// Prints a load's lines, and keeps the ratio.
+    /// Prints a workload's results and records its ratios.
     pub fn workload(&mut self, ours: Option<Line>, theirs: Option<Line>) {
         for line in [&ours, &theirs].into_iter().flatten() {
             if self.json {
@@ -195,7 +195,7 @@ mod tests {
     use crate::workload::WORKLOADS;
 
     #[test]
-    fn every_mark_belongs_to_a_load_and_is_judged_in_its_sense() {
+    fn marks_match_workloads_and_compare_in_the_right_direction() {
         let marks: Vec<Mark> = WORKLOADS.iter().filter_map(|workload| mark(workload, 1.2, 0.9)).collect();
         let reached: Vec<bool> = marks.iter().map(Mark::reached).collect();
         assert_eq!(reached, [false, true, false, false]);
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn rounds_add_up() {
         let line = |count: u64| {
-            let mut measured = Measured::new();
+            let mut measured = WorkloadResult::new();
             (0..count).for_each(|_| measured.latency.record(1000).unwrap());
             measured.seconds = 1.0;
             let usage = vec![Usage { cpu_seconds: 1.0, written_bytes: 10 }];

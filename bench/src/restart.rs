@@ -1,6 +1,6 @@
-//! How fast a node is back: after a clean stop with 1 GiB of data, and after kill -9 with 256 MiB of journal to replay.
+//! Times a node's restart after a clean stop with 1 GiB of data, and after kill -9 with 256 MiB of journal to replay.
 //!
-//! *Back* is when the node itself answers a linearizable get of a key that was written before.
+//! A restart is complete when the node serves a linearizable get of an existing key.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::calamus::{self, Calamus, get_request, kv};
 /// Options of `restart`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RestartArgs {
-    /// How much data the nodes hold, in MiB.
+    /// Data to preload, in MiB.
     #[arg(long, default_value_t = 1024)]
     data_mib: u64,
-    /// How much is written right before the kill, in MiB.
+    /// Data to write just before the kill, in MiB.
     #[arg(long, default_value_t = 256)]
     journal_mib: u64,
     #[command(flatten)]
@@ -29,9 +29,9 @@ pub struct RestartArgs {
 
 const VALUE_BYTES: usize = 64 << 10;
 const CLIENTS: u64 = 32;
-/// The node is started again so that it begins no checkpoint before this much journal: what is written then has to be replayed.
+/// A checkpoint threshold so high that the node must replay all writes since its clean restart.
 const NO_CHECKPOINT_MIB: u64 = 4096;
-const BACK_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs both restarts and prints them.
 pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
@@ -43,7 +43,7 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
     let follower = follower(&calamus).await?;
     settle(&calamus, &follower).await?;
 
-    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("nothing is under way")?.cluster;
+    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("the cluster is still in use")?.cluster;
     let node = cluster.nodes().iter().position(|node| node.name() == follower).context("no node of that name")?;
     let began = Instant::now();
     cluster.terminate(node, Signal::TERM).await?;
@@ -51,17 +51,17 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
     // Page versions in memory also trigger checkpoints.
     let flags = ["--checkpoint-mib", "--versions-mib"].map(|flag| format!("{flag}={NO_CHECKPOINT_MIB}"));
     cluster.node_mut(node).flags = flags.into();
-    let back = start_again(cluster, node).await?;
+    let back = time_restart(cluster, node).await?;
     print_line("clean restart", args.data_mib, "of data", back, 2.0);
     println!("         the stop before it took {:.2} s", stopping.as_secs_f64());
 
     fill(&calamus, values(args.data_mib), values(args.journal_mib)).await?;
     let checkpointed = checkpointed(&calamus, &follower).await?;
-    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("nothing is under way")?.cluster;
+    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("the cluster is still in use")?.cluster;
     cluster.kill(node);
     let replayed = journal_bytes(&binary, cluster.nodes()[node].directory(), checkpointed + 1)?;
     anyhow::ensure!(replayed >= args.journal_mib << 20, "only {replayed} bytes of journal are left to replay");
-    let back = start_again(cluster, node).await?;
+    let back = time_restart(cluster, node).await?;
     print_line("restart after kill -9", replayed >> 20, "of journal to replay", back, 5.0);
     Ok(())
 }
@@ -72,14 +72,14 @@ fn print_line(what: &str, mib: u64, of: &str, took: Duration, mark: f64) {
     println!("{word}  {what}, {mib} MiB {of}: {seconds:.2} s, to be below {mark} s");
 }
 
-/// Writes values of 64 KiB under these numbers.
+/// Writes `count` values of 64 KiB, starting at key number `from`.
 async fn fill(calamus: &std::sync::Arc<Calamus>, from: u64, count: u64) -> anyhow::Result<()> {
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..CLIENTS {
         let calamus = calamus.clone();
         tasks.spawn(async move {
             for number in (from + client..from + count).step_by(CLIENTS as usize) {
-                // Different bytes in each, and nothing to compress.
+                // Each value is distinct and incompressible.
                 let mut rng = <rand::rngs::SmallRng as rand::SeedableRng>::seed_from_u64(number);
                 let mut value = vec![0; VALUE_BYTES];
                 rand::RngCore::fill_bytes(&mut rng, &mut value);
@@ -101,12 +101,12 @@ fn key(number: u64) -> Bytes {
 async fn follower(calamus: &Calamus) -> anyhow::Result<String> {
     let statuses = calamus.statuses().await?;
     let follower = statuses.iter().find(|status| status.role() == Role::Follower && !status.unreachable);
-    Ok(follower.context("no node follows")?.name.clone())
+    Ok(follower.context("the cluster has no follower")?.name.clone())
 }
 
 async fn status_of(calamus: &Calamus, name: &str) -> anyhow::Result<NodeStatus> {
     let statuses = calamus.statuses().await?;
-    statuses.into_iter().find(|status| status.name == name && !status.unreachable).context("the node is not there")
+    statuses.into_iter().find(|status| status.name == name && !status.unreachable).context("the node is unreachable")
 }
 
 /// The log index of a node's last finished checkpoint.
@@ -114,40 +114,41 @@ async fn checkpointed(calamus: &Calamus, name: &str) -> anyhow::Result<u64> {
     Ok(status_of(calamus, name).await?.checkpointed.map_or(0, |position| position.index))
 }
 
-/// How many bytes of frames from this log index on the journal of an ended node holds.
+/// The bytes of frames in a stopped node's journal, starting at log index `from`.
 fn journal_bytes(binary: &Path, dir: &Path, from: u64) -> anyhow::Result<u64> {
     let mut command = std::process::Command::new(binary);
     command.arg("journal").arg(dir).args(["--frames", "--json", "--from", &from.to_string()]);
     let out = command.output()?;
-    // A group that the kill cut off is damage to the offline reader; what stands before it counts.
+    // Ignore the exit status: the offline reader reports a group torn by the kill as damage. Earlier frames still
+    // count.
     let frames = String::from_utf8(out.stdout)?;
     let bytes = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["bytes"].as_u64();
     frames.lines().map(|line| bytes(line).with_context(|| format!("not a frame: {line}"))).sum()
 }
 
-/// Waits until a node's checkpoints have caught up, as far as they do by themselves.
+/// Waits until a node's automatic checkpoints catch up or stop advancing.
 async fn settle(calamus: &Calamus, name: &str) -> anyhow::Result<()> {
     let begun = Instant::now();
     let mut last = u64::MAX;
-    while begun.elapsed() < BACK_TIMEOUT {
+    while begun.elapsed() < READY_TIMEOUT {
         let status = status_of(calamus, name).await?;
         let now = status.applied.map_or(0, |position| position.index) - checkpointed(calamus, name).await?;
-        // No checkpoint begins for less than some journal: so there may always be a rest.
+        // A small backlog does not trigger a checkpoint, so the lag may never reach zero.
         if now == 0 || now == last {
             return Ok(());
         }
         last = now;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    bail!("{name} has not caught up with its checkpoints within {BACK_TIMEOUT:?}")
+    bail!("{name} has not caught up with its checkpoints within {READY_TIMEOUT:?}")
 }
 
-/// Starts a node again; the time until it answers a linearizable get by itself.
-async fn start_again(cluster: &mut Cluster, node: usize) -> anyhow::Result<Duration> {
+/// Restarts a node and returns the time until it serves a linearizable get.
+async fn time_restart(cluster: &mut Cluster, node: usize) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     cluster.restart(node)?;
     let mut last = String::new();
-    while begun.elapsed() < BACK_TIMEOUT {
+    while begun.elapsed() < READY_TIMEOUT {
         match calamus::connect(cluster.nodes()[node].address(), 1).await {
             Ok(channels) => match kv(channels[0].clone()).get(get_request(key(0))).await {
                 Ok(answer) => {
@@ -162,5 +163,5 @@ async fn start_again(cluster: &mut Cluster, node: usize) -> anyhow::Result<Durat
         cluster.check_running()?;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    bail!("{} is not back after {BACK_TIMEOUT:?}: {last}", cluster.name(node))
+    bail!("{} is not ready after {READY_TIMEOUT:?}: {last}", cluster.name(node))
 }

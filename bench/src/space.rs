@@ -1,5 +1,4 @@
-//! How much larger than what is in it the data file gets under random changes, and how fast free runs are found in a file
-//! of 100 GB full of holes.
+//! Measures space amplification under random changes, and allocation speed in a fragmented 100 GB file.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -21,58 +20,58 @@ const TREE: &str = "t";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct SpaceArgs {
-    /// The folder for data; a new one within it is used and removed. By default the build's target folder.
+    /// Parent of the temporary data directory. Defaults to the build's target directory.
     #[arg(long)]
     dir: Option<std::path::PathBuf>,
-    /// Entries that are there before.
+    /// Entries to preload.
     #[arg(long, default_value_t = 200_000)]
     entries: usize,
-    /// Operations a transaction.
+    /// Operations per transaction.
     #[arg(long, default_value_t = 100)]
     batch: usize,
-    /// How many times the live bytes are written and deleted.
+    /// Bytes to write and delete, as a multiple of the live bytes.
     #[arg(long, default_value_t = 10)]
     times: u64,
 }
 
-/// A kind of life: the chances, in percent, that an operation deletes and that it puts a new key; else it replaces a value.
-struct Habits {
+/// The percentages of deletes and of puts of new keys. All other operations overwrite a value.
+struct OperationMix {
     name: &'static str,
     delete: u32,
     put: u32,
     value_bytes: std::ops::Range<usize>,
-    /// Of how many there are, in percent.
+    /// The number of entries, as a percentage of `--entries`.
     entries: usize,
 }
 
-const HABITS: [Habits; 5] = [
-    Habits { name: "updates", delete: 0, put: 0, value_bytes: 256..257, entries: 100 },
-    Habits { name: "updates, any length", delete: 0, put: 0, value_bytes: 0..512, entries: 100 },
-    Habits { name: "puts, deletes, updates", delete: 25, put: 25, value_bytes: 0..512, entries: 100 },
-    Habits { name: "deletes alone", delete: 100, put: 0, value_bytes: 256..257, entries: 100 },
-    Habits { name: "long values, all of it", delete: 25, put: 25, value_bytes: 8_000..64_000, entries: 1 },
+const MIXES: [OperationMix; 5] = [
+    OperationMix { name: "updates", delete: 0, put: 0, value_bytes: 256..257, entries: 100 },
+    OperationMix { name: "updates, any length", delete: 0, put: 0, value_bytes: 0..512, entries: 100 },
+    OperationMix { name: "puts, deletes, updates", delete: 25, put: 25, value_bytes: 0..512, entries: 100 },
+    OperationMix { name: "deletes alone", delete: 100, put: 0, value_bytes: 256..257, entries: 100 },
+    OperationMix { name: "long values, all of it", delete: 25, put: 25, value_bytes: 8_000..64_000, entries: 1 },
 ];
 
 pub fn run(args: &SpaceArgs) -> Result<()> {
     println!(
         "{:<24} {:>9} {:>12} {:>12} {:>8} {:>8} {:>8} {:>10}",
-        "habits", "entries", "live MB", "written MB", "loaded", "file", "disk", "op/s"
+        "mix", "entries", "live MB", "written MB", "loaded", "file", "disk", "op/s"
     );
-    for habits in HABITS {
-        println!("{}", life(args, &habits)?);
+    for mix in MIXES {
+        println!("{}", run_mix(args, &mix)?);
     }
     println!("{}", find_runs()?);
     Ok(())
 }
 
-/// Length and space on the disk of the data file after a checkpoint, in bytes.
+/// Checkpoints, then returns the data file's length and disk usage in bytes.
 fn file_bytes(database: &Database, dir: &std::path::Path) -> Result<(u64, u64)> {
     database.engine().checkpoint()?;
     let metadata = dir.join(format!("g{}", database.engine().status().generation)).join("data").metadata()?;
     Ok((metadata.len(), metadata.blocks() * 512))
 }
 
-fn life(args: &SpaceArgs, habits: &Habits) -> Result<String> {
+fn run_mix(args: &SpaceArgs, mix: &OperationMix) -> Result<String> {
     let within = args.dir.clone().unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../target").into());
     let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(within)?;
     let database = Database::open_with(Arc::new(RealDisk::new()), dir.path(), EngineOptions::default())?;
@@ -102,7 +101,7 @@ fn life(args: &SpaceArgs, habits: &Habits) -> Result<String> {
                 };
                 let (key, length) = &mut entries[at];
                 *live -= *length as u64;
-                *length = random.random_range(habits.value_bytes.clone());
+                *length = random.random_range(mix.value_bytes.clone());
                 let start = random.random_range(0..pool.len() - *length);
                 txn.put(TREE, key, &pool[start..start + *length])?;
                 *live += *length as u64;
@@ -112,20 +111,20 @@ fn life(args: &SpaceArgs, habits: &Habits) -> Result<String> {
         })?;
         Ok(bytes)
     };
-    while entries.len() < args.entries * habits.entries / 100 {
+    while entries.len() < args.entries * mix.entries / 100 {
         change(0, 100, &mut entries, &mut live)?;
     }
     let loaded = file_bytes(&database, dir.path())?.0 as f64 / live as f64;
     let (began, mut written, mut operations) = (Instant::now(), 0, 0);
     while written < args.times * live && entries.len() > args.batch {
-        written += change(habits.delete, habits.put, &mut entries, &mut live)?;
+        written += change(mix.delete, mix.put, &mut entries, &mut live)?;
         operations += args.batch;
     }
     let seconds = began.elapsed().as_secs_f64();
     let (length, blocks) = file_bytes(&database, dir.path())?;
     Ok(format!(
         "{:<24} {:>9} {:>12.1} {:>12.1} {:>8.2} {:>8.2} {:>8.2} {:>10.0}",
-        habits.name,
+        mix.name,
         entries.len(),
         live as f64 / 1e6,
         written as f64 / 1e6,
@@ -166,7 +165,7 @@ impl BitmapPages for Bitmaps {
     }
 }
 
-/// A file of 100 GB in which every other page is free.
+/// Times allocations in a 100 GB file in which every other page is free.
 fn find_runs() -> Result<String> {
     const ROUNDS: u32 = 100_000;
     let page_count = u32::try_from(100_000_000_000 / PAGE_BYTES as u64)? | 1;
@@ -190,7 +189,7 @@ fn find_runs() -> Result<String> {
     let mut times = Vec::new();
     let before = allocator.searched_words();
     for round in 0..ROUNDS {
-        // A page is freed anywhere, so that there is a place for three; places for one, three and 33 are looked for.
+        // Free a random page to create a run of three. Then allocate 1, 3 or 33 pages.
         let page = PageNumber(random.random_range(1..page_count / 2 - 1) * 2);
         if allocator.is_allocated(&pages, page)? && bitmap_page_of(page) != page {
             allocator.free(&mut pages, &mut page_count, page, 1)?;
@@ -203,12 +202,12 @@ fn find_runs() -> Result<String> {
     let quantile = |q: f64| times[((times.len() - 1) as f64 * q) as usize].as_nanos();
     Ok(format!(
         "100 GB, every other page free: loaded in {:.1} ms, first run of 33 pages {:.1} ms, then 1, 3 or 33 pages p50 {} ns, \
-         p99 {} ns, most {} ns; {} words of bitmaps looked at for each",
+         p99 {} ns, max {} ns; {} bitmap words searched per allocation",
         loaded.as_secs_f64() * 1e3,
         first.as_secs_f64() * 1e3,
         quantile(0.5),
         quantile(0.99),
-        times.last().context("there were rounds")?.as_nanos(),
+        times.last().context("no rounds ran")?.as_nanos(),
         (allocator.searched_words() - before) / u64::from(ROUNDS)
     ))
 }

@@ -1,9 +1,8 @@
-//! What a transfer of leadership does to writers at half of the load that the cluster can carry.
+//! Measures write stalls during leadership transfers at half of the cluster's maximum load.
 //!
-//! First, closed loops say how much that is. Then the same clients put at half of that rate, and leadership moves to another
-//! node once a second. A *stall* is the longest time in which no put was acknowledged, from when the transfer was asked for until
-//! half a second after it was answered; beside it stands the same of equally long times without a transfer, which the machine
-//! alone is to blame for.
+//! Closed-loop clients first find the maximum rate. They then write at half that rate while leadership moves every 1.5
+//! seconds. A *stall* is the longest gap between acknowledged puts, from the transfer request until half a second after
+//! its response. The longest gap between transfers is the baseline: it shows the stalls that the machine itself causes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,38 +23,38 @@ const CLIENTS: usize = 64;
 const CONNECTIONS: usize = 4;
 const KEYS: usize = 100_000;
 const VALUE_BYTES: usize = 256;
-/// After an answer, so long still belongs to the transfer.
+/// How long after its response a stall is still attributed to a transfer.
 const AFTER: Duration = Duration::from_millis(500);
-/// From one transfer to the next; the second half of it is without one.
+/// The interval between transfers. Its later part provides the baseline.
 const EVERY: Duration = Duration::from_millis(1_500);
 
 /// Options of `transfer`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct TransferArgs {
-    /// How often leadership moves.
+    /// Number of leadership transfers.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     count: u32,
-    /// How long the whole load is measured, in seconds.
+    /// Seconds to measure the maximum rate.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
     #[command(flatten)]
     common: Common,
 }
 
-/// Clients that put, each at its pace, until told to stop; they say when each put was acknowledged.
+/// Paced clients that write until stopped and record the time of each acknowledgement.
 struct Load {
     stop: watch::Sender<bool>,
     clients: JoinSet<anyhow::Result<Vec<Instant>>>,
 }
 
 impl Load {
-    /// `pace`: from the beginning of a client's put to that of its next one, at least.
+    /// `pace` is the target interval between the starts of a client's puts.
     fn begin(clients: &[Client], pace: Duration) -> Load {
         let (stop, _) = watch::channel(false);
         let mut running = JoinSet::new();
         for number in 0..CLIENTS {
             let (client, stopped) = (clients[number % clients.len()].clone(), stop.subscribe());
-            // Each begins at another time of the pace.
+            // Stagger the clients over one interval.
             let first = Instant::now() + pace.mul_f64(number as f64 / CLIENTS as f64);
             running.spawn(async move {
                 let mut acknowledged = Vec::new();
@@ -67,7 +66,7 @@ impl Load {
                     client.txn(Txn::new().put(TREE, key.to_be_bytes().to_vec(), value).idempotent()).await?;
                     acknowledged.push(Instant::now());
                     key = (key + CLIENTS) % KEYS;
-                    // What was late is not made up for at once: that would be another load.
+                    // Do not catch up after a delay, because a burst would change the load.
                     next = (next + pace).max(began);
                 }
                 Ok(acknowledged)
@@ -76,7 +75,7 @@ impl Load {
         Load { stop, clients: running }
     }
 
-    /// When puts were acknowledged, in order.
+    /// Stops the clients and returns the sorted acknowledgement times.
     async fn end(mut self) -> anyhow::Result<Vec<Instant>> {
         self.stop.send_replace(true);
         let mut all = Vec::new();
@@ -88,7 +87,8 @@ impl Load {
     }
 }
 
-/// The longest time without an acknowledgement that touches a window, in milliseconds. There must be one before and one after.
+/// The longest gap between acknowledgements that overlaps a window, in milliseconds. Returns `None` unless
+/// acknowledgements both precede and follow the window.
 fn longest_gap(acknowledged: &[Instant], from: Instant, until: Instant) -> Option<f64> {
     let first = acknowledged.partition_point(|at| *at <= from).checked_sub(1)?;
     let last = acknowledged.partition_point(|at| *at < until);
@@ -96,7 +96,7 @@ fn longest_gap(acknowledged: &[Instant], from: Instant, until: Instant) -> Optio
     within.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64() * 1e3).max_by(f64::total_cmp)
 }
 
-/// The value that so large a share does not exceed.
+/// The nearest-rank quantile.
 fn quantile(sorted: &[f64], share: f64) -> f64 {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted[rank.clamp(1, sorted.len()) - 1]
@@ -150,7 +150,7 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
     for (what, mut found) in [("stall by a transfer", stalls), ("without one", others)] {
         found.sort_by(f64::total_cmp);
         println!(
-            "{what:<20} p50 {:>7.1} ms   p99 {:>7.1} ms   most {:>7.1} ms",
+            "{what:<20} p50 {:>7.1} ms   p99 {:>7.1} ms   max {:>7.1} ms",
             quantile(&found, 0.5),
             quantile(&found, 0.99),
             quantile(&found, 1.0)
@@ -165,19 +165,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_gap_of_a_window_is_found_also_when_it_begins_before_or_ends_behind_it() {
+    fn longest_gap_may_extend_outside_the_window() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let acknowledged: Vec<Instant> = [0, 10, 60, 65, 200].map(at).to_vec();
         let gap = |from, until| longest_gap(&acknowledged, at(from), at(until)).map(f64::round);
         assert_eq!(gap(1, 64), Some(50.0));
-        assert_eq!(gap(20, 61), Some(50.0), "it began before");
-        assert_eq!(gap(61, 90), Some(135.0), "it ends behind");
-        assert_eq!(gap(61, 300), None, "nobody knows how long it is");
+        assert_eq!(gap(20, 61), Some(50.0), "the gap starts before the window");
+        assert_eq!(gap(61, 90), Some(135.0), "the gap ends after the window");
+        assert_eq!(gap(61, 300), None, "the gap has no known end");
     }
 
     #[test]
-    fn quantiles_are_those_of_the_ranks() {
+    fn quantiles_use_the_nearest_rank() {
         let sorted: Vec<f64> = (1..=50).map(f64::from).collect();
         assert_eq!([0.0, 0.5, 0.99, 1.0].map(|share| quantile(&sorted, share)), [1.0, 25.0, 50.0, 50.0]);
     }

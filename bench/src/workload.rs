@@ -1,7 +1,7 @@
-//! What is put and read, by how many clients: one program for every system, so that only the systems differ.
+//! The load generator. All systems share it, so that their results are comparable.
 //!
-//! Clients are closed loops: each sends its next call when the last one is answered. A measurement begins after a warm-up with
-//! the same load.
+//! Clients are closed loops: each sends its next request after the previous response. A warm-up with the same load
+//! precedes each measurement.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-/// Values are cut from so many different ones: enough that no page or frame holds many of a kind.
+/// Enough distinct values that a page or frame holds few duplicates.
 const DISTINCT_VALUES: usize = 64;
 
-/// A system that can be put to and read from. `client` chooses the connection.
+/// A system under test. `client` selects the connection.
 pub trait Target: Send + Sync + 'static {
     fn put(&self, client: usize, key: Bytes, value: Bytes) -> impl Future<Output = anyhow::Result<()>> + Send;
-    /// A linearizable read; the length of the value, `None` if the key is not there.
+    /// A linearizable read. Returns the value's length, or `None` if the key is missing.
     fn get(&self, client: usize, key: Bytes) -> impl Future<Output = anyhow::Result<Option<usize>>> + Send;
 }
 
@@ -28,18 +28,18 @@ pub enum Operation {
     Get,
 }
 
-/// One load.
+/// The parameters of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     pub name: &'static str,
     pub operation: Operation,
     pub value_bytes: usize,
     pub clients: usize,
-    /// Keys are drawn evenly from so many.
+    /// The number of keys, which clients pick uniformly.
     pub keys: u64,
 }
 
-/// The loads that are measured, in their order.
+/// The workloads, in the order they run.
 pub const WORKLOADS: [Workload; 5] = [
     Workload { name: "put 256 B, 1 client", operation: Operation::Put, value_bytes: 256, clients: 1, keys: 100_000 },
     Workload { name: "put 256 B, 64 clients", operation: Operation::Put, value_bytes: 256, clients: 64, keys: 100_000 },
@@ -60,9 +60,9 @@ pub const WORKLOADS: [Workload; 5] = [
     Workload { name: "get 256 B, 64 clients", operation: Operation::Get, value_bytes: 256, clients: 64, keys: 10_000 },
 ];
 
-/// What was measured.
+/// The latencies and errors of a workload.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct WorkloadResult {
     /// Microseconds.
     pub latency: Histogram<u64>,
     pub seconds: f64,
@@ -70,14 +70,14 @@ pub struct Measured {
     pub first_error: Option<String>,
 }
 
-impl Measured {
-    pub fn new() -> Measured {
+impl WorkloadResult {
+    pub fn new() -> WorkloadResult {
         let latency = Histogram::new(3).expect("three digits are allowed");
-        Measured { latency, seconds: 0.0, errors: 0, first_error: None }
+        WorkloadResult { latency, seconds: 0.0, errors: 0, first_error: None }
     }
 
-    pub fn add(&mut self, other: &Measured) {
-        self.latency.add(&other.latency).expect("histograms of one form");
+    pub fn add(&mut self, other: &WorkloadResult) {
+        self.latency.add(&other.latency).expect("the histograms are compatible");
         self.seconds += other.seconds;
         self.errors += other.errors;
         self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
@@ -94,7 +94,7 @@ impl Measured {
 }
 
 impl Workload {
-    /// Reads find their keys: puts have a name space of their own for each size.
+    /// Each operation and value size has its own key prefix, so puts never overwrite the keys that gets read.
     fn key(&self, number: u64) -> Bytes {
         let kind = if self.operation == Operation::Get { "read" } else { "put" };
         format!("{kind}-{}-{number:010}", self.value_bytes).into()
@@ -123,8 +123,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Runs the load: a warm-up, then `length` that counts.
-    pub async fn run<T: Target>(&self, target: &Arc<T>, length: Duration, seed: u64) -> anyhow::Result<Measured> {
+    /// Warms up, then measures for `length`.
+    pub async fn run<T: Target>(&self, target: &Arc<T>, length: Duration, seed: u64) -> anyhow::Result<WorkloadResult> {
         let warm_up = (length / 5).clamp(Duration::from_millis(200), Duration::from_secs(2));
         let begin = Instant::now() + warm_up;
         let end = begin + length;
@@ -134,7 +134,7 @@ impl Workload {
             let rng = SmallRng::seed_from_u64(seed ^ (client as u64) << 32);
             tasks.spawn(one_client(*self, target.clone(), client, values.clone(), rng, begin, end));
         }
-        let mut all = Measured::new();
+        let mut all = WorkloadResult::new();
         while let Some(measured) = tasks.join_next().await {
             all.add(&measured?);
         }
@@ -151,8 +151,8 @@ async fn one_client<T: Target>(
     mut rng: SmallRng,
     begin: Instant,
     end: Instant,
-) -> Measured {
-    let mut measured = Measured::new();
+) -> WorkloadResult {
+    let mut measured = WorkloadResult::new();
     loop {
         let key = workload.key(rng.random_range(0..workload.keys));
         let sent = Instant::now();
@@ -169,7 +169,7 @@ async fn one_client<T: Target>(
         };
         let answered = Instant::now();
         match result {
-            // What is answered within the time counts, wherever it began.
+            // Count every response within the window, even if its request started earlier.
             Ok(()) if answered >= begin && answered < end => {
                 let micros = (answered - sent).as_micros() as u64;
                 measured.latency.record(micros).expect("the histogram grows as needed");
@@ -178,14 +178,14 @@ async fn one_client<T: Target>(
             Err(error) => {
                 measured.errors += 1;
                 measured.first_error.get_or_insert_with(|| format!("{error:#}"));
-                // No busy loop against a system that refuses.
+                // Avoid a busy loop when the system rejects requests.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
     }
 }
 
-/// Random bytes: nothing to gain by compressing them.
+/// Generates incompressible values.
 fn values(length: usize) -> Arc<Vec<Bytes>> {
     let mut rng = SmallRng::seed_from_u64(length as u64);
     let one = |_| {
@@ -233,11 +233,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_find_what_was_prepared_and_errors_are_counted() {
+    async fn reads_find_prepared_keys_and_errors_are_counted() {
         let target = Arc::new(Map::default());
         let workload = Workload { name: "", operation: Operation::Get, value_bytes: 10, clients: 3, keys: 50 };
         let measured = workload.run(&target, Duration::from_millis(50), 1).await.unwrap();
-        assert!(measured.errors > 0 && measured.latency.is_empty(), "nothing is there yet");
+        assert!(measured.errors > 0 && measured.latency.is_empty(), "no keys exist yet");
         workload.prepare(&target).await.unwrap();
         assert_eq!(target.map.lock().unwrap().len(), 50);
         let measured = workload.run(&target, Duration::from_millis(50), 1).await.unwrap();

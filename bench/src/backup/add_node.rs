@@ -1,7 +1,7 @@
-//! The time to add an empty node to a cluster of two that holds some data, beside etcd.
+//! Measures the time to add an empty node to a loaded two-node cluster, compared with etcd.
 //!
-//! It begins with the asking to be a member (the rival's command, our node's first act) and the start of the process, and ends
-//! when the new node itself has applied what the leader had, and answers a read of the last key from what it has itself.
+//! The time includes the join request and the process start. It ends when the new node has caught up with the leader
+//! and serves a local read of the last key.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use rand::{RngCore, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::BackupArgs;
-use super::node::{LIMIT, catches_up, start, take_out};
+use super::node::{LIMIT, catches_up, remove_node, start};
 use crate::calamus::Calamus;
 use crate::etcd::Etcd;
 use crate::report::Mark;
 use crate::workload::Target;
 
 const CLIENTS: u64 = 32;
-/// Between two questions of how far the new node is.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often to poll the new node's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the cluster holds.
+/// The data set in the cluster.
 #[derive(Clone, Copy)]
 struct Entries {
     count: u64,
     value_bytes: usize,
 }
 
-/// Measures within `home`, and adds the mark.
+/// Runs the benchmark in `home` and appends its mark.
 pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<Mark>) -> Result<()> {
     let count = ((args.add_node_mib << 20) / args.value_bytes as u64).max(1);
     let entries = Entries { count, value_bytes: args.value_bytes };
@@ -47,9 +47,9 @@ pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<
     }
     let (mut our_seconds, mut rivals) = (Vec::new(), Vec::new());
     for round in 0..args.rounds {
-        // In turn one and the other goes first.
+        // Alternate which system runs first.
         for turn in 0..2 {
-            // What was written before is on the disk, and in nobody's way.
+            // Flush earlier writes so that they do not disturb the measurement.
             tokio::task::spawn_blocking(rustix::fs::sync).await?;
             if (turn + round) % 2 == 0 {
                 our_seconds.push(add_ours(&ours, home, binary, entries).await?);
@@ -67,12 +67,12 @@ pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<
     Ok(())
 }
 
-/// The median, after it was printed.
+/// Prints the times and returns their median.
 fn line(what: &str, mib: u64, all: &mut [f64]) -> f64 {
     let each: Vec<String> = all.iter().map(|seconds| format!("{seconds:.2}")).collect();
     all.sort_by(f64::total_cmp);
     let median = all[all.len() / 2];
-    println!("{what:<30} {median:>7.2} s for {mib} MiB   (in turn: {} s)", each.join(", "));
+    println!("{what:<30} {median:>7.2} s for {mib} MiB   (rounds: {} s)", each.join(", "));
     median
 }
 
@@ -85,7 +85,7 @@ impl Entries {
         self.key(self.count - 1)
     }
 
-    /// Puts them all, in the order of their keys, about.
+    /// Writes all entries, roughly in key order.
     async fn put_into<T: Target>(self, target: &Arc<T>) -> Result<()> {
         let mut putting = JoinSet::new();
         for client in 0..CLIENTS.min(self.count) {
@@ -105,44 +105,44 @@ impl Entries {
         Ok(())
     }
 
-    fn is_whole(self, length: Option<usize>) -> Result<()> {
+    fn check_length(self, length: Option<usize>) -> Result<()> {
         ensure!(length == Some(self.value_bytes), "the value of the last key has {length:?} bytes");
         Ok(())
     }
 }
 
-/// Adds a node, and takes it out again. Returns how long the first took, in seconds.
+/// Adds a Calamus node, then removes it. Returns the seconds that adding took.
 async fn add_ours(cluster: &Calamus, home: &Path, binary: &Path, entries: Entries) -> Result<f64> {
     let leader = cluster.leader().await?.address;
     let mut node = Node::new(home, "n3")?;
     let began = Instant::now();
     start(&mut node, binary, &["--join", &leader]).await?;
     catches_up(&mut node, async || cluster.leader().await).await?;
-    entries.is_whole(cluster.get_local(node.address(), entries.last_key()).await?)?;
+    entries.check_length(cluster.get_local(node.address(), entries.last_key()).await?)?;
     let seconds = began.elapsed().as_secs_f64();
-    take_out(node, &leader).await?;
+    remove_node(node, &leader).await?;
     Ok(seconds)
 }
 
-/// The same of the rival.
+/// Like `add_ours`, for etcd.
 async fn add_rival(cluster: &Etcd, entries: Entries) -> Result<f64> {
     let (mut added, began) = cluster.add().await?;
     loop {
         added.node.check_running()?;
         let wanted = cluster.leader_applied().await?;
-        // It may not answer yet.
+        // The new member may not respond yet.
         let read = async {
             let applied = added.applied().await?;
             ensure!(applied >= wanted, "{applied} of {wanted} are applied");
             added.get_local(entries.last_key()).await
         };
         match read.await {
-            Ok(length) => break entries.is_whole(length)?,
+            Ok(length) => break entries.check_length(length)?,
             Err(error) => ensure!(began.elapsed() < LIMIT, added.node.error(format!("{error:#}"))),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let seconds = began.elapsed().as_secs_f64();
-    cluster.take_out(added).await.context("the new member cannot be taken out")?;
+    cluster.remove_node(added).await.context("cannot remove the new member")?;
     Ok(seconds)
 }

@@ -1,4 +1,5 @@
-//! Clients of a node that put as long as something else goes on: the plain generated client, so no retry hides an error.
+//! Clients that write to a node during another operation. They use the generated gRPC client, so no retry hides an
+//! error.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,24 +16,24 @@ use rand::{Rng, RngCore, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::data::TREE;
-use super::writers::Written;
+use super::writers::WriterStats;
 use crate::calamus::{LEADER_CONNECTIONS, connect, kv};
 
-/// Bytes of which values are slices: enough that hardly two are equal.
+/// The size of the random pool that values are sliced from. It is large enough that duplicates are rare.
 const POOL_BYTES: usize = 8 << 20;
 
-/// Who puts what.
+/// The parameters of the write load.
 #[derive(Clone, Copy)]
 pub struct Clients {
     pub count: usize,
-    /// Keys are drawn evenly from so many, which are there.
+    /// The number of existing keys, which clients pick uniformly.
     pub entries: u64,
     pub value_bytes: usize,
 }
 
 impl Clients {
-    /// Each replaces one entry a transaction, on the node at `address`, until `work` is done.
-    pub async fn beside<T>(self, address: &str, work: impl Future<Output = Result<T>>) -> Result<(Written, T)> {
+    /// Writes to the node at `address` until `work` finishes. Each transaction overwrites one entry.
+    pub async fn run_during<T>(self, address: &str, work: impl Future<Output = Result<T>>) -> Result<(WriterStats, T)> {
         let mut pool = vec![0; POOL_BYTES + self.value_bytes];
         SmallRng::seed_from_u64(1).fill_bytes(&mut pool);
         let pool = Bytes::from(pool);
@@ -51,7 +52,7 @@ impl Clients {
                     let start = random.random_range(0..POOL_BYTES);
                     let value = pool.slice(start..start + self.value_bytes);
                     let sent = Instant::now();
-                    kv.txn(put(key, value)).await.context("a put beside a seeding")?;
+                    kv.txn(put(key, value)).await.context("a put failed during seeding")?;
                     latency.record(sent.elapsed().as_nanos() as u64)?;
                 }
                 anyhow::Ok(latency)
@@ -64,7 +65,7 @@ impl Clients {
         while let Some(done) = putting.join_next().await {
             latency.add(done??)?;
         }
-        Ok((Written { seconds, latency }, worked?))
+        Ok((WriterStats { seconds, latency }, worked?))
     }
 }
 

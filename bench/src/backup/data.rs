@@ -14,11 +14,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 pub const TREE: &str = "t";
-/// Values of one transaction, in bytes.
+/// Value bytes per transaction.
 const BATCH_BYTES: usize = 4 << 20;
-/// Bytes of which values are slices.
+/// The size of the random pool that values are sliced from.
 const POOL_BYTES: usize = 8 << 20;
-/// What a copy reads and writes at a time.
+/// The buffer size for file copies.
 const COPY_BYTES: usize = 1 << 20;
 
 pub struct Data {
@@ -31,7 +31,7 @@ pub struct Data {
 }
 
 impl Data {
-    /// Opens the database, or makes it, with nothing in it. It has about so many bytes once it is filled.
+    /// Opens or creates the database. After `fill` it holds about `bytes` bytes.
     pub fn open(dir: &Path, bytes: u64, value_bytes: usize) -> Result<Self> {
         let database = Database::open_with(Arc::new(RealDisk::new()), dir, EngineOptions::default())?;
         database.write(|txn| txn.create_tree(TREE))?;
@@ -42,7 +42,7 @@ impl Data {
         Ok(Self { database, entries, dir: dir.to_path_buf(), pool, value_bytes, random })
     }
 
-    /// Puts all entries, and brings them into the data file.
+    /// Writes all entries and checkpoints them.
     pub fn fill(&mut self) -> Result<()> {
         self.put_all((0..self.entries).collect())?;
         self.database.engine().checkpoint()?;
@@ -62,12 +62,12 @@ impl Data {
         Ok(())
     }
 
-    /// Gives one of so many entries another value, spread over all keys.
+    /// Overwrites one in every `share` entries.
     pub fn change_one_in(&mut self, share: u64) -> Result<()> {
         self.put_all((0..self.entries).step_by(usize::try_from(share)?).collect())
     }
 
-    /// A value of the size of all others.
+    /// Returns a random value of the configured size.
     pub fn value(&self, random: &mut SmallRng) -> &[u8] {
         let start = random.random_range(0..POOL_BYTES);
         &self.pool[start..start + self.value_bytes]

@@ -1,4 +1,4 @@
-//! The most anonymous memory that a process has meanwhile.
+//! Tracks the peak anonymous memory of a process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,35 +9,34 @@ use anyhow::Result;
 
 use crate::process::rss_anon;
 
-/// Between two looks.
-const EVERY: Duration = Duration::from_millis(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Looks at a process until it is dropped.
+/// A sampler that runs until it is dropped.
 pub struct Peak {
     before: u64,
     most: Arc<AtomicU64>,
     ended: Arc<AtomicBool>,
-    looking: Option<JoinHandle<()>>,
+    sampler: Option<JoinHandle<()>>,
 }
 
 impl Peak {
-    /// Looks at this process from now on.
+    /// Starts sampling the process `pid`.
     pub fn of(pid: u32) -> Result<Peak> {
         let before = rss_anon(pid)?;
         let (most, ended) = (Arc::new(AtomicU64::new(before)), Arc::new(AtomicBool::new(false)));
         let (noted, end) = (most.clone(), ended.clone());
-        let looking = std::thread::spawn(move || {
+        let sampler = std::thread::spawn(move || {
             while !end.load(Ordering::Acquire) {
-                // That a process has ended is told elsewhere.
+                // The caller detects and reports a process exit.
                 let Ok(now) = rss_anon(pid) else { return };
                 noted.fetch_max(now, Ordering::Relaxed);
-                std::thread::sleep(EVERY);
+                std::thread::sleep(SAMPLE_INTERVAL);
             }
         });
-        Ok(Peak { before, most, ended, looking: Some(looking) })
+        Ok(Peak { before, most, ended, sampler: Some(sampler) })
     }
 
-    /// The most so far, above what there was at first, in bytes.
+    /// The peak growth since sampling started, in bytes.
     pub fn growth(&self) -> u64 {
         self.most.load(Ordering::Relaxed) - self.before
     }
@@ -46,9 +45,9 @@ impl Peak {
 impl Drop for Peak {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::Release);
-        if let Some(looking) = self.looking.take() {
-            // It cannot panic; and if it did, nothing depends on it here.
-            let _ = looking.join();
+        if let Some(sampler) = self.sampler.take() {
+            // A panic in the sampler would not affect cleanup.
+            let _ = sampler.join();
         }
     }
 }
@@ -58,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_that_was_given_back_counts() {
+    fn peak_includes_freed_memory() {
         let peak = Peak::of(std::process::id()).unwrap();
         let taken = vec![1_u8; 64 << 20];
         while peak.growth() < 32 << 20 {

@@ -1,20 +1,19 @@
-//! Everything that copies a whole database, each beside what it can be at best, or beside a rival.
+//! Benchmarks of operations that copy a whole database, compared with a raw copy or with etcd.
 //!
 //! ```text
-//! alone      backups of one engine and restores, beside a copy; increments; writers beside a backup
-//! seeding    a node that fills another one, beside the same bytes through a connection; writers beside it
-//! add_node   the time to add an empty node to a cluster of two, beside etcd
+//! alone      backup and restore of an embedded engine, and the effect on writers
+//! seeding    seeding compared with a TCP copy, and the effect on writers
+//! add_node   adding an empty node to a two-node cluster, compared with etcd
 //!
-//! data       the database of one engine, and its copy
-//! node       a `calamus serve` process of a small cluster
-//! tcp        a file's way through a connection
-//! writers    threads that commit until they are told to stop
-//! clients    the same, clients of a node
-//! memory     the most memory that a process has meanwhile
+//! data       the database that is backed up
+//! node       starts and removes `calamus serve` processes
+//! tcp        file copy over a loopback connection
+//! writers    background write load on an embedded engine
+//! clients    background write load on a node
+//! memory     peak memory of a process
 //! ```
 //!
-//! Everything is in one folder, the place of the backups and the other nodes too: a second disk would make backups look faster
-//! than a copy.
+//! All nodes and backups share one directory. A second disk would give backups an unfair advantage over the copy.
 
 mod add_node;
 mod alone;
@@ -34,7 +33,7 @@ use clap::ValueEnum;
 use crate::report::Mark;
 use crate::{Common, calamus, until_ended};
 
-/// Anonymous memory that a backup, a restore or a side of a seeding may add, in bytes.
+/// The allowed growth of anonymous memory for a backup, a restore or either side of seeding.
 const RSS_MARK_BYTES: f64 = (96 << 20) as f64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -46,36 +45,35 @@ enum Part {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct BackupArgs {
-    /// Measure only this. Without it, all is measured, but `add-node` only with a rival.
+    /// Run only this part. By default all parts run, except that `add-node` needs `--vs`.
     #[arg(long, value_enum)]
     only: Option<Part>,
-    /// Add a node to a cluster of this system too, alternating.
+    /// Also add a node to a cluster of this system, in alternating runs.
     #[arg(long, value_parser = ["etcd"])]
     vs: Option<String>,
-    /// Data that is there before, in MiB. The folder needs three times as much.
+    /// Data to preload, in MiB. The directory needs three times as much free space.
     #[arg(long, default_value_t = 4096)]
     data_mib: u64,
-    /// Data that the cluster holds to which a node is added, in MiB.
+    /// Data to preload for `add-node`, in MiB.
     #[arg(long, default_value_t = 1024)]
     add_node_mib: u64,
-    /// After so many entries the rival takes a snapshot and shortens its log; by default as many as it takes by itself.
+    /// Entries between etcd's snapshots, after which it compacts its log. Defaults to etcd's own setting.
     #[arg(long, requires = "vs")]
     rival_snapshot_count: Option<u64>,
-    /// The size of a value, in bytes; values cannot be compressed.
+    /// Value size in bytes. Values are incompressible.
     #[arg(long, default_value_t = 16_000)]
     value_bytes: usize,
-    /// How often each is measured, in turn; medians are reported.
+    /// Number of rounds. Medians are reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Writers beside a backup, and beside a seeding; none are measured with 0.
+    /// Concurrent writers during backup and seeding. 0 skips these measurements.
     #[arg(long, default_value_t = 4)]
     writers: usize,
-    /// The limits of the backups that are to leave the writers their throughput, in MiB a second. With less than the writers
-    /// journal it never ends, and is given up.
+    /// Backup rate limits to measure the writers under, in MiB/s. A backup that is slower than the journal grows cannot
+    /// finish and is aborted.
     #[arg(long, default_value = "200", value_delimiter = ',')]
     limit_mib_s: Vec<u64>,
-    /// The limit of the seeding that is to leave the writers their throughput, in MiB a second; without it none is
-    /// measured. The node that seeds is started with `--seed-mib-s`.
+    /// Also measure the writers under this seeding rate limit, in MiB/s. The source node receives it as `--seed-mib-s`.
     #[arg(long)]
     seed_limit_mib_s: Option<u64>,
     #[command(flatten)]
@@ -83,23 +81,26 @@ pub struct BackupArgs {
 }
 
 /// One measurement.
-struct Took {
+struct CopyStats {
     bytes: u64,
     seconds: f64,
-    /// The most anonymous memory, above what it was before, in bytes.
+    /// Peak growth of anonymous memory, in bytes.
     rss_growth: u64,
 }
 
-impl Took {
+impl CopyStats {
     fn mb_a_second(&self) -> f64 {
         self.bytes as f64 / 1e6 / self.seconds
     }
 }
 
 pub fn run(args: &BackupArgs) -> Result<()> {
-    ensure!(args.rounds > 0 && args.data_mib > 0 && args.value_bytes > 0, "rounds, data and values are above 0");
+    ensure!(
+        args.rounds > 0 && args.data_mib > 0 && args.value_bytes > 0,
+        "rounds, data and values must be greater than 0"
+    );
     let home = args.common.temp_dir()?;
-    // A part's data goes before the next one's comes.
+    // Each part has its own directory, which is removed before the next part starts.
     let folder = |part: &str| -> Result<PathBuf> {
         let folder = home.path().join(part);
         std::fs::create_dir(&folder)?;
@@ -130,7 +131,7 @@ pub fn run(args: &BackupArgs) -> Result<()> {
     Ok(())
 }
 
-/// What the child process that fills the database is told.
+/// Arguments of the child process that fills the database.
 #[derive(Clone, Debug, clap::Args)]
 pub struct FillArgs {
     #[arg(long)]
@@ -141,13 +142,13 @@ pub struct FillArgs {
     value_bytes: usize,
 }
 
-/// What the child process does.
+/// The entry point of the child process.
 pub fn run_fill(args: &FillArgs) -> Result<()> {
     data::Data::open(&args.directory, args.data_mib << 20, args.value_bytes)?.fill()
 }
 
-/// Fills the database in a process of its own: the memory that this takes, and keeps for later, would hide what a backup takes.
-fn fill_apart(args: &BackupArgs, directory: &Path) -> Result<()> {
+/// Fills the database in a child process. Memory retained from the fill would otherwise hide the backup's memory use.
+fn fill_in_child(args: &BackupArgs, directory: &Path) -> Result<()> {
     let status = std::process::Command::new(std::env::current_exe()?)
         .arg("backup-fill")
         .arg("--directory")
@@ -158,8 +159,8 @@ fn fill_apart(args: &BackupArgs, directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The median's rate in MB a second, after it was printed.
-fn line(what: &str, all: &mut [Took]) -> f64 {
+/// Prints the median run and returns its rate in MB/s.
+fn line(what: &str, all: &mut [CopyStats]) -> f64 {
     all.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     let median = &all[all.len() / 2];
     let most = all.iter().map(|took| took.rss_growth).max().unwrap_or_default();
@@ -172,7 +173,7 @@ fn line(what: &str, all: &mut [Took]) -> f64 {
     median.mb_a_second()
 }
 
-/// The mark of a process's memory.
+/// Compares the largest memory growth with the limit.
 fn growth_mark(what: &str, growths: impl Iterator<Item = u64>) -> Mark {
     let what = format!("{what}, growth of RssAnon against 96 MiB");
     let found = growths.max().unwrap_or_default() as f64 / RSS_MARK_BYTES;

@@ -10,7 +10,7 @@ use calamus_harness::serve::{self, SERVE};
 use calamus_harness::{Node, Wait, node_status};
 use calamus_proto::v1::{NodeStatus, Role};
 
-/// No step takes longer, even on a slow disk.
+/// The timeout for each step, long enough for a slow disk.
 pub const LIMIT: Duration = Duration::from_secs(600);
 
 /// Polls every 20 ms, which is precise enough for steps that take seconds.
@@ -62,7 +62,7 @@ pub async fn catches_up(node: &mut Node, leader: impl AsyncFn() -> Result<NodeSt
 }
 
 /// Removes a node from its cluster and wipes it. The leader rejects that while it is promoting the node.
-pub async fn take_out(mut node: Node, leader: &str) -> Result<()> {
+pub async fn remove_node(mut node: Node, leader: &str) -> Result<()> {
     let client = Client::connect([leader], Options::default()).await?;
     let wait = wait_until("the node is removed");
     while let Err(error) = client.cluster().remove(node.name(), "").await {

@@ -1,4 +1,4 @@
-//! A file's way to another one through a connection of this machine: what a seeding can be at best.
+//! Copies a file over a loopback connection. This is the upper bound for seeding throughput.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -7,22 +7,22 @@ use std::path::Path;
 
 use anyhow::Result;
 
-/// What is read and written at a time: as much as a chunk of a seeding.
+/// The buffer size, equal to one seeding chunk.
 const BYTES: usize = 1 << 20;
 
-/// One thread reads and sends, another receives and writes, and syncs at the end. Returns how many bytes it was.
+/// Sends the file on one thread while another receives, writes and finally syncs it. Returns the bytes copied.
 pub fn copy(from: &Path, to: &Path) -> Result<u64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let mut there = TcpStream::connect(listener.local_addr()?)?;
-    let (mut here, _) = listener.accept()?;
+    let mut sender = TcpStream::connect(listener.local_addr()?)?;
+    let (mut receiver, _) = listener.accept()?;
     let (mut source, mut target) = (File::open(from)?, File::create(to)?);
     std::thread::scope(|scope| {
         let sending = scope.spawn(move || -> Result<u64> {
-            let sent = pass(&mut source, &mut there)?;
-            // The other side sees the end when this one is dropped.
+            let sent = pass(&mut source, &mut sender)?;
+            // Dropping the socket signals end of file to the receiver.
             Ok(sent)
         });
-        let received = pass(&mut here, &mut target)?;
+        let received = pass(&mut receiver, &mut target)?;
         target.sync_data()?;
         let sent = sending.join().expect("sending does not panic")?;
         anyhow::ensure!(sent == received, "{sent} bytes were sent, {received} received");
@@ -44,7 +44,7 @@ fn pass(from: &mut impl Read, to: &mut impl Write) -> Result<u64> {
 }
 
 #[test]
-fn what_arrives_is_what_was_sent() {
+fn copy_matches_the_source() {
     let home = tempfile::tempdir().unwrap();
     let [from, to] = ["from", "to"].map(|name| home.path().join(name));
     let content: Vec<u8> = (0..3 * BYTES + 77).map(|at| (at % 251) as u8).collect();

@@ -1,4 +1,4 @@
-//! Threads that commit as long as something else goes on.
+//! Threads that commit during another operation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -10,14 +10,14 @@ use rand::{Rng, SeedableRng};
 
 use super::data::{Data, TREE};
 
-/// What they came to.
-pub struct Written {
+/// The combined results of all writers.
+pub struct WriterStats {
     pub seconds: f64,
-    /// Nanoseconds of each commit.
+    /// Commit latency in nanoseconds.
     pub latency: Histogram<u64>,
 }
 
-impl Written {
+impl WriterStats {
     pub fn a_second(&self) -> f64 {
         self.latency.len() as f64 / self.seconds
     }
@@ -37,8 +37,8 @@ impl Written {
     }
 }
 
-/// Each thread replaces one entry a commit, drawn evenly, until `work` is done.
-pub fn beside(data: &Data, threads: usize, work: impl FnOnce() -> Result<()>) -> Result<Written> {
+/// Runs writers until `work` finishes. Each commit overwrites one uniformly chosen entry.
+pub fn run_during(data: &Data, threads: usize, work: impl FnOnce() -> Result<()>) -> Result<WriterStats> {
     let ended = AtomicBool::new(false);
     let mut latency = Histogram::new(3)?;
     let began = Instant::now();
@@ -54,7 +54,7 @@ pub fn beside(data: &Data, threads: usize, work: impl FnOnce() -> Result<()>) ->
         }
         worked.map(|()| seconds)
     })?;
-    Ok(Written { seconds, latency })
+    Ok(WriterStats { seconds, latency })
 }
 
 fn write_until(ended: &AtomicBool, data: &Data, thread: u64) -> Result<Histogram<u64>> {

@@ -1,4 +1,4 @@
-//! Calamus' engine, alone.
+//! The embedded Calamus engine.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use calamus_engine::{Database, EngineOptions};
 
 use super::store::{CACHE_BYTES, Entry, OpenOptions, Snapshot, Store, TREE, touch};
 
-pub struct Calamus {
+pub struct CalamusStore {
     database: Database,
 }
 
-impl Calamus {
+impl CalamusStore {
     pub fn open(dir: &Path, options: OpenOptions) -> Result<Self> {
         let mut engine = EngineOptions::default();
         engine.version_bytes_limit = CACHE_BYTES;
@@ -27,7 +27,7 @@ impl Calamus {
     }
 }
 
-impl Store for Calamus {
+impl Store for CalamusStore {
     fn put(&self, entries: &[Entry<'_>]) -> Result<()> {
         self.database.write(|txn| {
             for (key, value) in entries {
@@ -40,7 +40,7 @@ impl Store for Calamus {
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
         let snapshot = self.database.read();
-        work(&mut Reading { tree: snapshot.open_tree(TREE)?.context("the tree is there")? })
+        work(&mut CalamusSnapshot { tree: snapshot.open_tree(TREE)?.context("the tree is missing")? })
     }
 
     fn settle(&self) -> Result<()> {
@@ -53,11 +53,11 @@ impl Store for Calamus {
     }
 }
 
-struct Reading<'a> {
+struct CalamusSnapshot<'a> {
     tree: TreeView<'a>,
 }
 
-impl Snapshot for Reading<'_> {
+impl Snapshot for CalamusSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
         let Some(entry) = self.tree.get(key)? else { return Ok(None) };
         let value = entry.value;
@@ -67,17 +67,17 @@ impl Snapshot for Reading<'_> {
     fn scan(&mut self) -> Result<(u64, u64)> {
         let mut cursor = self.tree.cursor();
         let (mut count, mut sum) = (0, 0);
-        let mut there = cursor.first()?;
-        while there {
+        let mut on_entry = cursor.first()?;
+        while on_entry {
             count += 1;
             sum += touched(&cursor.value())?;
-            there = cursor.next()?;
+            on_entry = cursor.next()?;
         }
         Ok((count, sum))
     }
 }
 
-/// Looks at a value without a copy of it.
+/// Reads a value without copying it.
 fn touched(value: &calamus_engine::tree::btree::Value<'_>) -> Result<u64> {
     if let Some(bytes) = value.as_slice() {
         return Ok(touch(bytes));

@@ -1,4 +1,4 @@
-//! fjall: each commit is a batch whose journal is synced with `fdatasync`. The block cache has room for what is loaded.
+//! fjall. Each commit is a batch that syncs the journal with `fdatasync`. The data set fits in the block cache.
 
 use std::path::Path;
 
@@ -30,7 +30,7 @@ impl Store for Fjall {
     }
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
-        work(&mut Reading { view: self.database.snapshot(), tree: &self.tree })
+        work(&mut FjallSnapshot { view: self.database.snapshot(), tree: &self.tree })
     }
 
     fn settle(&self) -> Result<()> {
@@ -38,12 +38,12 @@ impl Store for Fjall {
     }
 }
 
-struct Reading<'a> {
+struct FjallSnapshot<'a> {
     view: View,
     tree: &'a Keyspace,
 }
 
-impl Snapshot for Reading<'_> {
+impl Snapshot for FjallSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
         Ok(self.view.get(self.tree, key)?.map(|value| (value.len(), touch(&value))))
     }

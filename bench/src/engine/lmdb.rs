@@ -1,4 +1,5 @@
-//! LMDB, by its bindings heed. No flags: pages are written with `pwrite`, each commit syncs the data and then the meta page.
+//! LMDB through heed, with default flags. Each commit writes pages with `pwrite`, then syncs the data and then the meta
+//! page.
 
 use std::path::Path;
 
@@ -20,11 +21,8 @@ impl Lmdb {
     pub fn open(dir: &Path) -> Result<Self> {
         let mut options = EnvOpenOptions::new();
         options.map_size(MAP_BYTES).max_dbs(1);
-        #[expect(
-            unsafe_code,
-            reason = "every way to open an environment is unsafe: the file could be changed by others"
-        )]
-        // SAFETY: the folder was made by this program for itself, and nobody else opens or changes the file.
+        #[expect(unsafe_code, reason = "heed has no safe open, because another process could change the mapped file")]
+        // SAFETY: the directory is private to this program, so no other program opens or changes the file.
         let env = unsafe { options.open(dir)? };
         let mut txn = env.write_txn()?;
         let tree = env.create_database(&mut txn, Some(TREE))?;
@@ -41,9 +39,8 @@ impl Lmdb {
     }
 }
 
-/// Makes a file what it would be without a past: its pages in order, and no free list, which every commit of LMDB writes
-/// anew.
-pub fn make_fresh(dir: &Path) -> Result<()> {
+/// Compacts the file. This orders its pages and empties the free list, which LMDB rewrites on every commit.
+pub fn compact(dir: &Path) -> Result<()> {
     let compacted = dir.join("compacted");
     Lmdb::open(dir)?.env.copy_to_path(&compacted, CompactionOption::Enabled)?;
     Ok(std::fs::rename(compacted, dir.join("data.mdb"))?)
@@ -60,16 +57,16 @@ impl Store for Lmdb {
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
         let txn = self.env.read_txn()?;
-        work(&mut Reading { txn: &txn, tree: self.tree })
+        work(&mut LmdbSnapshot { txn: &txn, tree: self.tree })
     }
 }
 
-struct Reading<'a> {
+struct LmdbSnapshot<'a> {
     txn: &'a RoTxn<'a>,
     tree: Database<Bytes, Bytes>,
 }
 
-impl Snapshot for Reading<'_> {
+impl Snapshot for LmdbSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
         Ok(self.tree.get(self.txn, key)?.map(|value| (value.len(), touch(value))))
     }

@@ -1,12 +1,12 @@
-//! The engine alone, beside LMDB, redb and fjall (and RocksDB, if it was built in): the same work in one run, in turns, on
-//! one file system.
+//! Compares the embedded engine with LMDB, redb, fjall and optionally RocksDB. The engines take turns running the same
+//! workloads on one file system.
 //!
 //! ```text
-//! rows     what is measured, and the marks
-//! window   one row on one engine, in a process of its own
-//! store    what every engine is asked to do
+//! rows     the workloads and their marks
+//! window   one timed run of one row on one engine, in a child process
+//! store    the interface that every engine implements
 //! data     keys and values
-//! device   bytes that went to the disk
+//! device   counts the bytes written to disk
 //! calamus, lmdb, redb, fjall, rocksdb
 //! ```
 
@@ -39,26 +39,25 @@ pub use window::{WindowArgs, run as run_window};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct EngineArgs {
-    /// The folder for data; a new one within it is used and removed. By default the build's target folder: it is on a disk, as
-    /// /tmp may not be.
+    /// Parent of the temporary data directory. Defaults to the build's target directory, because /tmp may be in memory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Only rows whose name has one of these in it.
+    /// Run only rows whose name contains one of these texts.
     #[arg(long, value_delimiter = ';')]
     only: Vec<String>,
-    /// The engines.
+    /// Engines to measure. Defaults to all.
     #[arg(long, value_delimiter = ',')]
     rivals: Vec<Rival>,
-    /// How often each row is measured; medians are reported.
+    /// Number of rounds per row. Medians are reported.
     #[arg(long, default_value_t = 5)]
     rounds: u64,
-    /// The length of a window.
+    /// Seconds per run.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Entries of 256 B that are there before; of 4 KiB a tenth of that, of 256 KiB one in 500.
+    /// Entries of 256 B to preload. The 4 KiB data set has 1/10 as many, and the 256 KiB data set 1/500.
     #[arg(long, default_value_t = 500_000)]
     entries: u64,
-    /// A line of JSON for each window instead of tables.
+    /// Print one JSON line per run instead of tables.
     #[arg(long)]
     json: bool,
 }
@@ -71,14 +70,17 @@ struct Bench {
 }
 
 pub fn run(args: EngineArgs) -> Result<()> {
-    ensure!(args.rounds > 0 && args.seconds > 0.0 && args.entries > 0, "rounds, seconds and entries are above 0");
+    ensure!(
+        args.rounds > 0 && args.seconds > 0.0 && args.entries > 0,
+        "rounds, seconds and entries must be greater than 0"
+    );
     let within = args.dir.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"));
-    refuse_memory(&within)?;
+    reject_tmpfs(&within)?;
     let rivals = if args.rivals.is_empty() { Rival::value_variants().to_vec() } else { args.rivals.clone() };
     let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(&within)?;
     let bench = Bench { args, rivals, dir, program: std::env::current_exe()? };
     let rows: Vec<Row> = ROWS.into_iter().filter(|row| bench.wants(row)).collect();
-    ensure!(!rows.is_empty(), "no row has such a name; there are: {}", ROWS.map(|row| row.name).join("; "));
+    ensure!(!rows.is_empty(), "no row matches; the rows are: {}", ROWS.map(|row| row.name).join("; "));
     let mut marks = bench.load(&rows)?;
     for row in rows {
         let measured = bench.measure(&row)?;
@@ -90,13 +92,13 @@ pub fn run(args: EngineArgs) -> Result<()> {
     Ok(())
 }
 
-/// A file system in memory makes every sync free.
-fn refuse_memory(dir: &Path) -> Result<()> {
+/// Rejects tmpfs, where a sync costs nothing.
+fn reject_tmpfs(dir: &Path) -> Result<()> {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
-    let kind = rustix::fs::statfs(dir).with_context(|| format!("{} cannot be looked at", dir.display()))?.f_type;
+    let kind = rustix::fs::statfs(dir).with_context(|| format!("cannot stat {}", dir.display()))?.f_type;
     ensure!(
         kind as u64 != TMPFS_MAGIC,
-        "{} is in memory, where a sync costs nothing; name a folder on a disk with --dir",
+        "{} is in memory, where a sync costs nothing; pass a directory on a disk with --dir",
         dir.display()
     );
     Ok(())
@@ -111,10 +113,10 @@ impl Bench {
         self.dir.path().join(dataset.name).join(rival.name())
     }
 
-    /// Runs a window, or a fill, in a process of its own, and returns what it printed.
+    /// Runs a window or a fill in a child process and returns its output.
     fn child(&self, rival: Rival, dir: &Path, seed: u64, more: [&str; 2]) -> Result<String> {
         let output = Command::new(&self.program)
-            .args(["engine-window", "--rival", rival.to_possible_value().context("a name")?.get_name()])
+            .args(["engine-window", "--rival", rival.to_possible_value().context("unnamed engine")?.get_name()])
             .arg("--dir")
             .arg(dir)
             .args(["--entries", &self.args.entries.to_string(), "--seconds", &self.args.seconds.to_string()])
@@ -127,7 +129,7 @@ impl Bench {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Fills every data set that the rows need, for every engine. Says how large the files are.
+    /// Loads the required data sets into every engine and prints the file sizes.
     fn load(&self, rows: &[Row]) -> Result<Vec<Mark>> {
         let mut marks = Vec::new();
         for dataset in rows::DATASETS {
@@ -246,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_are_of_each_number_by_itself() {
+    fn each_metric_has_its_own_median() {
         let one = |operations_a_second, p50, checkpoints| Measured {
             operations_a_second,
             p50,

@@ -1,4 +1,4 @@
-//! redb, with its default durability: `Immediate`, one sync a commit.
+//! redb, with its default durability: `Immediate`, one sync per commit.
 
 use std::path::Path;
 
@@ -37,15 +37,15 @@ impl Store for Redb {
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
         let table = self.database.begin_read()?.open_table(TABLE)?;
-        work(&mut Reading { table })
+        work(&mut RedbSnapshot { table })
     }
 }
 
-struct Reading {
+struct RedbSnapshot {
     table: redb::ReadOnlyTable<&'static [u8], &'static [u8]>,
 }
 
-impl Snapshot for Reading {
+impl Snapshot for RedbSnapshot {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
         Ok(self.table.get(key)?.map(|value| (value.value().len(), touch(value.value()))))
     }

@@ -1,4 +1,4 @@
-//! RocksDB, with `sync` for each write. Behind a feature: it takes long to build, and needs clang.
+//! RocksDB, with `sync` for each write. It is an optional feature because it is slow to build and needs clang.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ impl Store for Rocks {
     }
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
-        work(&mut Reading { snapshot: self.database.snapshot() })
+        work(&mut RocksSnapshot { snapshot: self.database.snapshot() })
     }
 
     fn settle(&self) -> Result<()> {
@@ -42,11 +42,11 @@ impl Store for Rocks {
     }
 }
 
-struct Reading<'a> {
+struct RocksSnapshot<'a> {
     snapshot: SnapshotWithThreadMode<'a, DB>,
 }
 
-impl Snapshot for Reading<'_> {
+impl Snapshot for RocksSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
         Ok(self.snapshot.get_pinned(key)?.map(|value| (value.len(), touch(&value))))
     }

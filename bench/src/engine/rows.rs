@@ -1,16 +1,16 @@
-//! What is measured, and the marks to reach.
+//! The engine workloads and their marks (performance targets).
 
 use super::store::Rival;
 use super::window::Measured;
 use crate::report::Mark;
 
-/// Entries that are there before a row begins.
+/// The entries that are loaded before a row runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dataset {
-    /// Its folder.
+    /// Also the name of the data set's directory.
     pub name: &'static str,
     pub value_bytes: usize,
-    /// One of so many of `--entries`.
+    /// The data set has `--entries` divided by this many entries.
     pub share: u64,
 }
 
@@ -21,13 +21,13 @@ pub const DATASETS: [Dataset; 3] = [SMALL, MEDIUM, LARGE];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Commits of so many puts of keys that are there, drawn evenly.
+    /// Overwrites `batch` uniformly chosen keys per commit.
     Put { threads: usize, batch: usize },
     /// Fills an empty database in key order.
     BulkLoad,
-    /// Reads keys that are there, drawn evenly.
+    /// Reads uniformly chosen existing keys.
     Get { threads: usize },
-    /// Reads all there is, in key order.
+    /// Reads all entries in key order.
     Scan,
 }
 
@@ -40,9 +40,9 @@ impl Work {
 /// Whether Calamus takes checkpoints within the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checkpoints {
-    /// As its defaults say.
+    /// The engine's default interval.
     Default,
-    /// None.
+    /// No checkpoints.
     Without,
     /// At least three: the window lasts until they are done.
     With,
@@ -76,7 +76,7 @@ pub const ROWS: [Row; 12] = [
     row("get 256 KiB, 1 thread", LARGE, Work::Get { threads: 1 }, Checkpoints::Default),
 ];
 
-/// The marks of a row, judged on medians.
+/// Evaluates a row's marks on its medians.
 pub fn marks(row: &Row, measured: &dyn Fn(Rival) -> Option<Measured>) -> Vec<Mark> {
     let ours = measured(Rival::Calamus);
     let mut found = Vec::new();
@@ -107,7 +107,7 @@ pub fn marks(row: &Row, measured: &dyn Fn(Rival) -> Option<Measured>) -> Vec<Mar
     found
 }
 
-/// The mark of a file's size after the load.
+/// The mark for the file size after loading.
 pub fn size_mark(dataset: Dataset, ours: u64, lmdb: u64) -> Option<Mark> {
     let what = format!("size of the file after loading {}, against lmdb", dataset.name);
     (dataset == SMALL).then(|| Mark { what, found: ours as f64 / lmdb as f64, at_least: false, bound: 1.1 })
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_marks_are_those_that_were_set() {
+    fn marks_have_the_expected_bounds() {
         let one =
             |operations_a_second| Measured { operations_a_second, written_per_user_byte: 1.0, ..Measured::default() };
         let of = |rival: Rival| Some(one(if rival == Rival::Calamus { 2.0 } else { 1.0 }));
@@ -126,7 +126,7 @@ mod tests {
         let bounds: Vec<f64> = all.iter().map(|mark| mark.bound).collect();
         assert_eq!(bounds, [1.8, 0.9, 1.8, 0.6, 0.5, 4.0, 2.5, 1.0, 1.0, 1.0, 0.9, 1.5]);
         let missed = all.iter().filter(|mark| !mark.reached()).count();
-        assert_eq!(missed, 3, "half the bytes, four times, two and a half times");
+        assert_eq!(missed, 3, "the bounds 0.5, 4.0 and 2.5 are missed");
         assert_eq!(size_mark(SMALL, 11, 10).map(|mark| mark.reached()), Some(true));
         assert!(size_mark(LARGE, 11, 10).is_none());
     }

@@ -1,10 +1,10 @@
-//! What every engine is asked to do. Only what is behind this trait differs between them.
+//! The interface that every engine implements. The measuring code is shared.
 
 use std::path::Path;
 
 use anyhow::Result;
 
-/// The name of the one tree, table or keyspace that all use.
+/// The name of the tree, table or keyspace in every engine.
 pub const TREE: &str = "bench";
 
 /// An entry to write.
@@ -12,11 +12,10 @@ pub type Entry<'a> = ([u8; 16], &'a [u8]);
 
 /// An open engine.
 pub trait Store: Send + Sync {
-    /// Writes all entries as one commit, which is on the disk when this returns.
+    /// Writes all entries in one durable commit.
     fn put(&self, entries: &[Entry<'_>]) -> Result<()>;
 
-    /// Writes entries whose keys are above all that are there, ascending, as one commit. Engines with a way of their own
-    /// for that take it.
+    /// Commits ascending keys that sort after all existing keys. An engine with an append fast path uses it.
     fn append(&self, entries: &[Entry<'_>]) -> Result<()> {
         self.put(entries)
     }
@@ -24,27 +23,27 @@ pub trait Store: Send + Sync {
     /// Calls `work` with a snapshot, opened once.
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()>;
 
-    /// Does whatever the engine puts off: what was written is in its final place after it, as far as the engine has one.
+    /// Completes deferred work, such as a checkpoint or a memtable flush.
     fn settle(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Finished checkpoints since it was opened; `None` where there is no such thing.
+    /// Checkpoints completed since opening, or `None` if the engine has no checkpoints.
     fn checkpoints(&self) -> Option<u64> {
         None
     }
 }
 
-/// A snapshot that is read.
+/// A read-only view of an engine.
 pub trait Snapshot {
-    /// Reads a key; the length of its value and a sum that needs the value's first and last byte.
+    /// Reads a key. Returns the value's length and its `touch` sum.
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>>;
 
-    /// Reads every entry in key order: how many there are, and a sum over all their bytes' ends.
+    /// Reads all entries in key order. Returns their count and the total of their `touch` sums.
     fn scan(&mut self) -> Result<(u64, u64)>;
 }
 
-/// What reading a value comes to: of a short one both ends, of a long one all of it, a byte of every cache line.
+/// Forces a read of a value by summing its first and last bytes. For a long value, adds one byte per cache line.
 pub fn touch(value: &[u8]) -> u64 {
     const SHORT_BYTES: usize = 1024;
     let ends = value.first().zip(value.last()).map_or(0, |(first, last)| u64::from(*first) + u64::from(*last));
@@ -52,13 +51,13 @@ pub fn touch(value: &[u8]) -> u64 {
     within.iter().step_by(64).fold(ends, |sum, byte| sum.wrapping_add(u64::from(*byte)))
 }
 
-/// The memory that each engine may use for pages or blocks where it has a bound, in bytes.
+/// The page or block cache size for engines that have such a limit.
 pub const CACHE_BYTES: usize = 1 << 30;
 
 /// How to open Calamus.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenOptions {
-    /// A checkpoint after so many bytes of journal; `None` for the default.
+    /// Journal bytes between checkpoints, or `None` for the default.
     pub checkpoint_bytes: Option<u64>,
 }
 
@@ -66,9 +65,9 @@ pub struct OpenOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Rival {
     Calamus,
-    /// On a file without a past, as its tool for copying makes it.
+    /// LMDB on a freshly compacted file.
     Lmdb,
-    /// On a file whose every entry was written over at random since: its free list is in use.
+    /// LMDB after random overwrites, so that its free list is in use.
     LmdbAged,
     Redb,
     Fjall,
@@ -89,11 +88,11 @@ impl Rival {
         }
     }
 
-    /// Opens, or makes, its database in a folder of its own.
+    /// Opens or creates the engine's database in `dir`.
     pub fn open(self, dir: &Path, options: OpenOptions) -> Result<Box<dyn Store>> {
         std::fs::create_dir_all(dir)?;
         Ok(match self {
-            Self::Calamus => Box::new(super::calamus::Calamus::open(dir, options)?),
+            Self::Calamus => Box::new(super::calamus::CalamusStore::open(dir, options)?),
             Self::Lmdb | Self::LmdbAged => Box::new(super::lmdb::Lmdb::open(dir)?),
             Self::Redb => Box::new(super::redb::Redb::open(dir)?),
             Self::Fjall => Box::new(super::fjall::Fjall::open(dir)?),
@@ -102,7 +101,7 @@ impl Rival {
         })
     }
 
-    /// Its data without its journal or log, in bytes on the disk: what grows with the entries.
+    /// Disk usage in bytes: the data file for Calamus, and the whole directory for other engines.
     pub fn data_bytes(self, dir: &Path) -> u64 {
         use crate::process::disk_usage;
         match self {

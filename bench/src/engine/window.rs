@@ -1,5 +1,5 @@
-//! One window of one row on one engine, in a process of its own: so what the kernel counts belongs to it alone, and no
-//! engine's threads are beside another's.
+//! A window is one timed run of one row on one engine. It runs in its own process, which isolates the kernel's counters
+//! and each engine's background threads.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,30 +12,30 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use super::data::{Values, ascending_key, key};
-use super::device::Written;
+use super::device::DeviceCounter;
 use super::rows::{Checkpoints, DATASETS, Dataset, ROWS, Row, SMALL, Work};
 use super::store::{Entry, OpenOptions, Rival, Store};
 
-/// Entries of a commit where a database is filled.
+/// Entries per commit while loading.
 const LOAD_BATCH: usize = 2000;
-/// The most bytes of values in such a commit.
+/// The limit on value bytes per commit while loading.
 const LOAD_BATCH_BYTES: usize = 4 << 20;
-/// Journal between checkpoints where a window is to hold some. Less of it favours nobody but the rivals: a page is
-/// written once a checkpoint, however often it was changed.
+/// Journal bytes between checkpoints for rows that require them. A short interval only favours the other engines,
+/// because each checkpoint writes a dirty page once, however often it changed.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
-/// The same where a commit is one small entry: with more of it, three checkpoints take minutes.
+/// The interval for single small puts. With a longer interval, three checkpoints take minutes.
 const SMALL_CHECKPOINT_BYTES: u64 = 16 << 20;
-/// Where it is to hold none.
+/// An interval too long for any window to reach.
 const NO_CHECKPOINT_BYTES: u64 = 64 << 30;
 const CHECKPOINTS_WANTED: u64 = 3;
-/// A window that waits for checkpoints ends after so long anyway.
+/// The time limit for a window that waits for checkpoints.
 const LONGEST: Duration = Duration::from_secs(90);
 
-/// What a window came to.
+/// The results of a window. The `--json` output includes the `Debug` form.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
     pub operations_a_second: f64,
-    /// Microseconds of a commit; 0 where nothing is committed.
+    /// Commit latency in microseconds, or 0 for read-only rows.
     pub p50: f64,
     pub p99: f64,
     pub written_per_user_byte: f64,
@@ -82,7 +82,7 @@ pub struct WindowArgs {
     pub seed: u64,
 }
 
-/// What the child process does. Prints one line of JSON.
+/// The entry point of the child process. Prints one line of JSON.
 pub fn run(args: &WindowArgs) -> Result<()> {
     if let Some(name) = &args.fill {
         let dataset = DATASETS.into_iter().find(|dataset| dataset.name == name).context("no such data set")?;
@@ -109,7 +109,7 @@ pub fn run(args: &WindowArgs) -> Result<()> {
     Ok(())
 }
 
-/// Fills a data set in an order that has nothing to do with the keys'; an aged one is then written over at random.
+/// Loads a data set in random key order. For aged LMDB, then overwrites random entries.
 fn fill(args: &WindowArgs, dataset: Dataset) -> Result<()> {
     let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes: None })?;
     let (entries, values) = ((args.entries / dataset.share).max(1), Values::new(dataset.value_bytes));
@@ -130,7 +130,7 @@ fn fill(args: &WindowArgs, dataset: Dataset) -> Result<()> {
     store.settle()?;
     drop(store);
     if args.rival == Rival::Lmdb {
-        super::lmdb::make_fresh(&args.dir)?;
+        super::lmdb::compact(&args.dir)?;
     }
     println!("{{}}");
     Ok(())
@@ -143,13 +143,13 @@ struct Window<'a> {
     entries: u64,
 }
 
-/// What one thread counted.
+/// One thread's counters.
 struct Counted {
-    /// Nanoseconds of each commit.
+    /// Commit latency in nanoseconds.
     latency: Histogram<u64>,
-    /// Within the window.
+    /// Operations within the window.
     operations: u64,
-    /// In the warm-up and in the window.
+    /// Operations including the warm-up.
     all: u64,
 }
 
@@ -179,12 +179,12 @@ impl Window<'_> {
         Duration::from_secs_f64(self.args.seconds)
     }
 
-    /// Commits from several threads, first for a fifth of the time to warm up. Bytes are counted for all of it, and for what
-    /// the engine had put off.
+    /// Commits from several threads, after a warm-up of one fifth of the window. The byte count includes the warm-up
+    /// and the engine's deferred work.
     fn put(&self, threads: usize, batch: usize) -> Result<Measured> {
         self.store.settle()?;
         let values = Values::new(self.row.dataset.value_bytes);
-        let written = Written::below(&self.args.dir)?;
+        let written = DeviceCounter::for_dir(&self.args.dir)?;
         let written_before = written.bytes()?;
         let begin = Instant::now() + self.length() / 5;
         let ended = AtomicBool::new(false);
@@ -262,7 +262,7 @@ impl Window<'_> {
     fn bulk_load(&self) -> Result<Measured> {
         let values = Values::new(self.row.dataset.value_bytes);
         let mut rng = self.rng(0);
-        let written = Written::below(&self.args.dir)?;
+        let written = DeviceCounter::for_dir(&self.args.dir)?;
         let written_before = written.bytes()?;
         let (mut counted, begun) = (Counted::new()?, Instant::now());
         for first in (0..self.entries).step_by(LOAD_BATCH) {
@@ -280,7 +280,7 @@ impl Window<'_> {
         Ok(self.writes(&counted, seconds, written.bytes()? - written_before, checkpoints))
     }
 
-    /// Everything is read once before the window begins.
+    /// Measures random reads after a full scan has warmed the cache.
     fn get(&self, threads: usize) -> Result<Measured> {
         self.warm()?;
         let begin = Instant::now() + self.length() / 5;
@@ -298,7 +298,7 @@ impl Window<'_> {
     }
 
     fn get_until(&self, begin: Instant, end: Instant, thread: u64) -> Result<u64> {
-        /// The clock is read once for so many.
+        /// Gets between two clock reads.
         const AT_ONCE: u64 = 256;
         let mut rng = self.rng(thread);
         let (mut operations, mut sum) = (0, 0);
@@ -326,7 +326,7 @@ impl Window<'_> {
         self.store.read(&mut |snapshot| {
             let (count, sum) = snapshot.scan()?;
             std::hint::black_box(sum);
-            ensure!(count == self.entries, "{count} entries are there, not {}", self.entries);
+            ensure!(count == self.entries, "found {count} entries, expected {}", self.entries);
             Ok(())
         })
     }
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_child_prints_is_read_back() {
+    fn results_round_trip_through_json() {
         let measured = Measured { operations_a_second: 2.5, p50: 1.0, p99: 3.0, ..Measured::default() };
         let back = Measured::from_json(&measured.to_json().to_string()).unwrap();
         assert_eq!((back.operations_a_second, back.p99, back.checkpoints), (2.5, 3.0, None));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn every_engine_keeps_what_it_is_given() {
+    fn every_engine_reads_back_its_writes() {
         use clap::ValueEnum;
         for rival in Rival::value_variants() {
             let dir = tempfile::tempdir().unwrap();
@@ -373,7 +373,7 @@ mod tests {
                 seed: 1,
             };
             run(&args(Some("256B"), "")).unwrap();
-            // Reading counts the entries, and looks for each key.
+            // The read rows check the entry count and fail on a missing key.
             for row in ROWS.iter().filter(|row| row.dataset.name == "256B" && !row.work.writes()) {
                 run(&args(None, row.name)).unwrap();
             }
