@@ -1,16 +1,16 @@
-//! What clients were told, and whether the nodes keep to it.
+//! Records the outcomes that clients receive, and checks the nodes' data against them.
 //!
-//! Every document is written under a key of its own, once, so the end of its transaction says what must be found:
+//! Each document is written once under a unique key, so its outcome determines the expected state:
 //!
-//! | the client was told | every node must hold |
+//! | reported outcome | every node must hold |
 //! | --- | --- |
-//! | committed | the value, under the txn id that was told |
-//! | not committed, and it was given up | nothing |
+//! | committed | the value, under the reported txn id |
+//! | not committed, and not retried | nothing |
 //! | unknown | the value or nothing |
 //!
-//! Beside the documents each client counts in a key of its own, with transactions that are never repeated after an
-//! unknown outcome: the count must be at least what was acknowledged, and at most that plus what is unknown. So a
-//! transaction that ran twice is found too.
+//! Each client also increments its own counter, and never retries an increment with an unknown outcome. The counter
+//! must be at least the number of acknowledged increments, and may exceed it only by the number of unknown ones. This
+//! detects transactions that run twice.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,12 +31,12 @@ pub const DOCUMENTS: &str = "documents";
 const CITIES: usize = 34_006;
 /// The tree of the clients' counters.
 pub const COUNTERS: &str = "counters";
-/// A client counts after so many documents.
+/// The number of documents between two increments of a client's counter.
 const COUNT_EVERY: u64 = 4;
 /// Longer than any failover takes, also on a slow machine.
 const TXN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// What must be found under a key. Values are kept as hashes.
+/// The expected state of a key. Values are stored as hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expected {
     Value { hash: u128, version: Option<u64> },
@@ -44,14 +44,14 @@ enum Expected {
     ValueOrNothing { hash: u128 },
 }
 
-/// A counter: adds that were acknowledged, and adds of which nothing is known.
+/// The increments of a counter, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Count {
     acknowledged: i64,
     unknown: i64,
 }
 
-/// Everything that clients were told.
+/// All outcomes that clients received.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     documents: BTreeMap<Bytes, Expected>,
@@ -71,7 +71,7 @@ impl Ledger {
         self.documents.insert(key.into(), expected);
     }
 
-    /// The trees that hold something of it.
+    /// The trees with acknowledged writes.
     #[must_use]
     pub fn trees(&self) -> Vec<&'static str> {
         let holds = |expected: &Expected| matches!(expected, Expected::Value { .. });
@@ -80,10 +80,10 @@ impl Ledger {
         documents.into_iter().chain(counters).collect()
     }
 
-    /// Compares it with all entries of its trees as `node` has them.
+    /// Compares the ledger with a full scan of `tree` on `node`.
     ///
     /// # Panics
-    /// With the first acknowledged write that is missing or different, or entry that nobody wrote.
+    /// If an acknowledged write is missing or different, or if an entry was never written.
     pub fn compare(&self, node: &str, tree: &str, found: &[Entry]) {
         match tree {
             DOCUMENTS => self.compare_documents(node, found),
@@ -111,7 +111,7 @@ impl Ledger {
             );
         }
         for entry in found {
-            assert!(self.documents.contains_key(&entry.key), "{node} holds {:?}, which nobody wrote", entry.key);
+            assert!(self.documents.contains_key(&entry.key), "{node} holds {:?}, which no client wrote", entry.key);
         }
     }
 
@@ -146,7 +146,7 @@ pub fn cities(count: usize) -> Vec<Document> {
     documents
 }
 
-/// The same lines again and again, under keys of their own, without end: however fast a load is, it goes on.
+/// Repeats the data set forever under unique keys, so that a load never runs out of documents.
 pub fn endless_cities() -> impl Iterator<Item = Document> + Send + 'static {
     let documents = cities(CITIES).into_iter().cycle().zip(0_u64..);
     documents.map(|((key, line), number)| (format!("{number}-{}", key.escape_ascii()).into(), line))
@@ -182,7 +182,7 @@ struct Shared {
     stop: AtomicBool,
 }
 
-/// Clients that write documents until there are no more, or they are told to stop.
+/// Clients that write documents until the input ends or the load is stopped.
 pub struct Load {
     shared: Arc<Shared>,
     clients: JoinSet<()>,
@@ -218,7 +218,7 @@ impl Load {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many documents are acknowledged in all.
+    /// Waits until the total number of acknowledged documents reaches `acknowledged`.
     ///
     /// # Panics
     /// When the load ends before, or takes longer than `limit`.
@@ -235,12 +235,12 @@ impl Load {
         .await;
     }
 
-    /// Waits for so many more acknowledged documents.
+    /// Waits until `more` additional documents are acknowledged.
     pub async fn progress(&mut self, more: u64, limit: Duration) {
         self.reach(self.acknowledged() + more, limit).await;
     }
 
-    /// Lets the clients end what they are at, and no more.
+    /// Stops the clients after their current transactions.
     pub async fn stop(self, limit: Duration) -> Ledger {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.finish(limit).await
@@ -285,8 +285,8 @@ impl LoadClient {
         }
     }
 
-    /// Writes a document. Half of them are said to be idempotent, so the client goes on after an unknown outcome; the
-    /// txn id is then that of the last run.
+    /// Writes a document. The client retries an idempotent write after an unknown outcome, and returns the txn id of
+    /// the last attempt.
     async fn write(&self, key: &Bytes, value: Bytes, idempotent: bool) -> Expected {
         let hash = xxh3_128(&value);
         loop {
@@ -299,7 +299,7 @@ impl LoadClient {
                     return Expected::Value { hash, version };
                 }
                 Err(TxnError::Unknown(_)) => return Expected::ValueOrNothing { hash },
-                // It says that it never will be: so it may be sent again, or given up.
+                // The transaction will never commit, so it is safe to retry or abandon.
                 Err(TxnError::NotCommitted(_)) if self.shared.stop.load(Ordering::Relaxed) => return Expected::Nothing,
                 Err(TxnError::NotCommitted(_)) => {}
             }
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_promised_is_enough() {
+    fn allowed_states_pass() {
         let ledger = ledger();
         ledger.compare("n", DOCUMENTS, &[entry("a", b"1", 7)]);
         ledger.compare("n", DOCUMENTS, &[entry("a", b"1", 7), entry("c", b"3", 9)]);
@@ -344,14 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_found() {
+    fn violations_are_detected() {
         let cases: [(&str, Vec<Entry>); 9] = [
             ("lost", vec![]),
             ("another value", vec![entry("a", b"2", 7)]),
             ("another txn id", vec![entry("a", b"1", 8)]),
             ("a refused write", vec![entry("a", b"1", 7), entry("b", b"2", 8)]),
             ("an unknown write with another value", vec![entry("a", b"1", 7), entry("c", b"4", 8)]),
-            ("a key that nobody wrote", vec![entry("a", b"1", 7), entry("d", b"4", 8)]),
+            ("a key that was never written", vec![entry("a", b"1", 7), entry("d", b"4", 8)]),
             ("a lost count", vec![entry("k", &[1, 0, 0, 0, 0, 0, 0, 0], 9)]),
             ("a count that ran twice", vec![entry("k", &[4, 0, 0, 0, 0, 0, 0, 0], 9)]),
             ("a lost counter", vec![]),
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn the_real_documents_have_keys_of_their_own() {
+    fn the_real_documents_have_unique_keys() {
         let documents = cities(1_000);
         let keys: std::collections::BTreeSet<_> = documents.iter().map(|(key, _)| key).collect();
         assert_eq!(keys.len(), documents.len());

@@ -1,8 +1,8 @@
-//! Directories of nodes that do not run, against each other.
+//! Compares the directories of stopped nodes.
 //!
-//! Two ways: after an orderly end at one applied index the data files must be equal byte for byte; directories as a kill
-//! left them are brought to a common entry of the log by replay, in memory, and compared by the digest of all pages,
-//! computed anew from their bytes. In both cases a frame that two nodes hold must be the same frame.
+//! After a clean shutdown at the same applied index, the data files must be identical. After a kill, the directories
+//! are replayed in memory to a common log entry, and their digests are recomputed from the pages and compared. In both
+//! cases, frames that two nodes share must be identical.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,7 +20,7 @@ fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk::new())
 }
 
-/// What a whole check of a directory found.
+/// Runs a full check of a directory.
 ///
 /// # Panics
 /// When it cannot be checked at all.
@@ -30,10 +30,10 @@ pub fn report(directory: &Path) -> DirectoryReport {
         .unwrap_or_else(|error| panic!("{} cannot be checked: {error}", directory.display()))
 }
 
-/// Where the generation in use has its files.
+/// The directory of the current generation.
 #[must_use]
 pub fn home(directory: &Path, report: &DirectoryReport) -> PathBuf {
-    directory.join(format!("g{}", report.generation.expect("a node has one").0))
+    directory.join(format!("g{}", report.generation.expect("a generation").0))
 }
 
 /// The frames that a journal holds, by index.
@@ -49,18 +49,18 @@ pub fn frames(journal: &Path) -> BTreeMap<LogIndex, FrameInfo> {
         .collect()
 }
 
-/// After an orderly end at one applied index: each directory is clean, all data files are equal, and so are all frames
-/// that two of them hold. Returns how many frames were compared.
+/// Asserts that the directories are clean and that their data files and shared frames are identical. The nodes must
+/// have shut down cleanly at the same applied index. Returns the number of frames compared.
 ///
 /// # Panics
-/// With the first difference.
+/// At the first difference.
 pub fn assert_equal_after_stop(directories: &[PathBuf]) -> usize {
     let reports: Vec<DirectoryReport> = directories.iter().map(|directory| report(directory)).collect();
     for (directory, report) in directories.iter().zip(&reports) {
         assert!(report.is_clean(), "{} is not clean: {report:#?}", directory.display());
         let meta = report.meta.as_ref().expect("it is clean");
         let (checkpoint, target) = (&meta.checkpoint, &meta.target);
-        assert_eq!(checkpoint.log_id, target.log_id, "{} ended in a checkpoint", directory.display());
+        assert_eq!(checkpoint.log_id, target.log_id, "{} stopped during a checkpoint", directory.display());
     }
     let homes: Vec<PathBuf> = directories.iter().zip(&reports).map(|(at, report)| home(at, report)).collect();
     let files: Vec<PathBuf> = homes.iter().map(|home| home.join("data")).collect();
@@ -73,7 +73,7 @@ pub fn assert_equal_after_stop(directories: &[PathBuf]) -> usize {
     compared
 }
 
-/// Every frame up to `upto` that two journals hold is the same. Returns how many pairs were compared.
+/// Asserts that shared frames up to `upto` are identical. Returns the number of pairs compared.
 fn assert_same_frames(
     directories: &[PathBuf],
     journals: &[BTreeMap<LogIndex, FrameInfo>],
@@ -97,31 +97,31 @@ fn assert_same_frames(
     compared
 }
 
-/// What a killed node left, before anybody started on it again.
-struct Left {
+/// The on-disk state of a killed node before recovery.
+struct CrashState {
     target: Option<LogIndex>,
     frames: BTreeMap<LogIndex, FrameInfo>,
 }
 
-impl Left {
+impl CrashState {
     fn last(&self) -> Option<LogIndex> {
         self.frames.keys().next_back().copied().max(self.target)
     }
 }
 
-/// Directories as a kill left them: pairwise, the frames that both hold up to the last one on which both agree are the
-/// same, and replayed up to there their states have the same digest, computed from all pages. Returns how many pairs
-/// were replayed: a node that lags behind another one's checkpoint has no common entry with it.
+/// Compares the directories of killed nodes in pairs. Up to their last common entry, the frames must be identical and
+/// must replay to the same digest. Returns the number of pairs replayed. A pair is skipped if one node's log ends
+/// before the other's checkpoint.
 ///
 /// # Panics
-/// With the first difference.
+/// At the first difference.
 pub fn assert_equal_as_left(directories: &[PathBuf]) -> usize {
-    let left: Vec<Left> = directories
+    let left: Vec<CrashState> = directories
         .iter()
         .map(|directory| {
             let report = report(directory);
             let target = report.meta.as_ref().expect("node.meta is sound").target.log_id.map(|log_id| log_id.index);
-            Left { target, frames: frames(&home(directory, &report).join("journal")) }
+            CrashState { target, frames: frames(&home(directory, &report).join("journal")) }
         })
         .collect();
     let mut replayed = 0;
@@ -139,9 +139,8 @@ pub fn assert_equal_as_left(directories: &[PathBuf]) -> usize {
     replayed
 }
 
-/// The last entry on which both agree and which both can be replayed to. Beyond it either may hold what never became
-/// committed.
-fn common_index(first: &Left, second: &Left) -> Option<LogIndex> {
+/// The last common entry to which both nodes can be replayed. Later entries may be uncommitted.
+fn common_index(first: &CrashState, second: &CrashState) -> Option<LogIndex> {
     let end = first.last()?.min(second.last()?);
     let agree = |index: &LogIndex| match (first.frames.get(index), second.frames.get(index)) {
         (Some(one), Some(other)) => one.hash == other.hash,
@@ -149,7 +148,7 @@ fn common_index(first: &Left, second: &Left) -> Option<LogIndex> {
     };
     let held = first.frames.keys().filter(|index| **index <= end).rev();
     let common = held.copied().find(|index| agree(index))?;
-    let reachable = |left: &Left| left.target.is_none_or(|target| target <= common);
+    let reachable = |left: &CrashState| left.target.is_none_or(|target| target <= common);
     (reachable(first) && reachable(second)).then_some(common)
 }
 
@@ -158,7 +157,7 @@ fn digest_at(directory: &Path, index: LogIndex) -> Digest {
         .unwrap_or_else(|error| panic!("{} cannot be replayed to {index}: {error}", directory.display()));
     assert_eq!(state.applied().log_id.map(|log_id| log_id.index), Some(index), "{}", directory.display());
     let digest = state.compute_digest().unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    assert_eq!(digest, state.applied().digest, "{}: the pages are not what the record says", directory.display());
+    assert_eq!(digest, state.applied().digest, "{}: the pages do not match the recorded digest", directory.display());
     digest
 }
 
@@ -174,7 +173,7 @@ pub fn damage_a_page(directory: &Path) -> PageNumber {
     let mut page = [0; PAGE_BYTES];
     for number in (2..pages).rev() {
         let offset = number * PAGE_BYTES as u64;
-        file.read_exact_at(&mut page, offset).expect("as long as it was");
+        file.read_exact_at(&mut page, offset).expect("the offset is within the file");
         if page.iter().any(|byte| *byte != 0) {
             let middle = PAGE_BYTES / 2;
             file.write_all_at(&[page[middle] ^ 1], offset + middle as u64).expect("writable");
@@ -184,8 +183,8 @@ pub fn damage_a_page(directory: &Path) -> PageNumber {
     panic!("{} has no page but the first two", path.display());
 }
 
-/// Flips a bit in the payload of a frame in the middle of a node's journal; the node may run, if nobody writes. Returns
-/// which frame.
+/// Flips a payload bit in a frame in the middle of a node's journal, and returns the frame's log id. The node may be
+/// running, but must be idle.
 ///
 /// # Panics
 /// When the journal cannot be read or written, or holds no frame with a payload.
@@ -204,7 +203,7 @@ pub fn damage_a_frame(directory: &Path) -> LogId {
     let path = journal.join(format!("{:020}.seg", frame.position.0 / length));
     let file = File::options().read(true).write(true).open(&path).expect("the segment is there");
     let (offset, mut byte) = (frame.position.0 % length + 100, [0]);
-    file.read_exact_at(&mut byte, offset).expect("as long as it was");
+    file.read_exact_at(&mut byte, offset).expect("the offset is within the file");
     file.write_all_at(&[byte[0] ^ 1], offset).expect("writable");
     frame.log_id
 }

@@ -1,4 +1,4 @@
-//! A gate in the way of a disk's operations: who comes to it waits while it is closed.
+//! A gate that blocks disk operations while it is closed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,29 +8,29 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::boundary_disk::Hook;
 
-/// Nobody takes longer to come to a gate, on a slow machine under load either.
+/// The timeout for a thread to reach the gate. It allows for a slow, loaded machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Open at first.
+/// Blocks threads while closed. A new gate is open.
 #[derive(Default)]
 pub struct Gate {
-    state: Mutex<State>,
+    state: Mutex<GateState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct GateState {
     closed: bool,
-    /// How many wait at it.
+    /// The number of blocked threads.
     waiting: usize,
 }
 
-/// The gate is closed until this is dropped: also when a test fails or returns early, else whoever waits at it would
-/// wait for ever, and who closes the engine with him.
+/// Reopens the gate when dropped, even if a test fails or returns early. Otherwise the blocked threads, and the
+/// engine's shutdown, would hang forever.
 pub struct Closed<'a>(&'a Gate);
 
 impl Gate {
-    /// Closes it.
+    /// Closes the gate until the returned guard is dropped.
     #[must_use]
     pub fn close(&self) -> Closed<'_> {
         self.state.lock().closed = true;
@@ -47,20 +47,20 @@ impl Gate {
         state.waiting -= 1;
     }
 
-    /// Waits until somebody waits at it.
+    /// Waits until a thread blocks at the gate.
     ///
     /// # Panics
-    /// When nobody comes within a minute.
+    /// If no thread arrives within a minute.
     pub fn wait_for_arrival(&self) {
         let end = Instant::now() + LIMIT;
         let mut state = self.state.lock();
         while state.waiting == 0 {
             let waited = self.changed.wait_until(&mut state, end);
-            assert!(!waited.timed_out(), "nobody came to the gate");
+            assert!(!waited.timed_out(), "no thread reached the gate");
         }
     }
 
-    /// A hook that leads every sync of a journal's segment through it.
+    /// Returns a hook that passes every sync of a journal segment through the gate.
     #[must_use]
     pub fn at_journal_syncs(self: &Arc<Self>) -> Hook {
         let gate = self.clone();

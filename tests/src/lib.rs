@@ -1,15 +1,15 @@
-//! What the tests of this crate share.
+//! Shared test support.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`oracle`] | the plain model of the engine, and its log |
-//! | [`engine_driver`] | engines driven as a consensus drives them, beside the model, through power cuts |
-//! | [`boundary_disk`] | a door with a hook before every operation that changes something |
-//! | [`gate`] | a gate in the way of a disk's operations |
-//! | [`wait`] | asking until something is true; the default share and the long run |
-//! | [`cluster`] | nodes as processes: start, kill, freeze, wipe; the closing act of every cluster test |
-//! | [`acknowledged`] | what clients were told: a load that records it, and the comparison with what nodes hold |
-//! | [`compare`] | directories of stopped nodes against each other |
+//! | [`oracle`] | a reference model of the engine and its log |
+//! | [`engine_driver`] | drives engines through power cuts and compares them with the model |
+//! | [`boundary_disk`] | calls a hook before every change to a disk |
+//! | [`gate`] | blocks disk operations on demand |
+//! | [`wait`] | polling, and test sizes for the default and the long run |
+//! | [`cluster`] | starts, kills, freezes and wipes nodes, and runs the final checks |
+//! | [`acknowledged`] | a load that records outcomes and checks the nodes against them |
+//! | [`compare`] | compares the directories of stopped nodes |
 
 pub mod acknowledged;
 pub mod boundary_disk;
@@ -20,7 +20,7 @@ pub mod gate;
 pub mod oracle;
 pub mod wait;
 
-/// What a caught panic said.
+/// The message of a caught panic.
 #[must_use]
 pub fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();

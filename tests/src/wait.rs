@@ -1,22 +1,22 @@
-//! Waiting for something to become true: by asking, never by sleeping for as long as it usually takes.
+//! Waits for conditions by polling instead of sleeping for a fixed time.
 
 use std::time::Duration;
 
 pub use calamus_harness::LIMIT;
 use calamus_harness::Wait;
 
-/// The most that one question may take: that of a whole data set is one.
-const ANSWER: Duration = Duration::from_secs(300);
+/// The timeout of a single poll, which may scan a whole data set.
+const POLL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Asks until there is an answer.
+/// Polls until `ask` returns a value.
 ///
 /// # Panics
-/// When there is none within `limit`, or a question gets none for minutes; `what` says what was waited for.
+/// If `limit` expires or a single poll hangs for minutes. The message includes `what`.
 pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let wait = Wait::until(what).at_most(limit).every_ms(15);
     loop {
-        let answered = tokio::time::timeout(ANSWER.max(limit), ask()).await;
-        let answered = answered.unwrap_or_else(|_| panic!("a question hung for {} s: {what}", ANSWER.as_secs()));
+        let answered = tokio::time::timeout(POLL_TIMEOUT.max(limit), ask()).await;
+        let answered = answered.unwrap_or_else(|_| panic!("a poll hung for {} s: {what}", POLL_TIMEOUT.as_secs()));
         if let Some(answer) = answered {
             return answer;
         }
@@ -24,14 +24,14 @@ pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() ->
     }
 }
 
-/// Whether the long run was asked for: `CALAMUS_TEST_LONG=1 cargo test -p calamus-tests`. The default share keeps the
-/// whole of `cargo test --workspace` within 15 minutes on 2 cores, build included.
+/// Whether the long run is enabled: `CALAMUS_TEST_LONG=1 cargo test -p calamus-tests`. The default sizes keep `cargo
+/// test --workspace` within 15 minutes on 2 cores, including the build.
 #[must_use]
 pub fn long_run() -> bool {
     std::env::var_os("CALAMUS_TEST_LONG").is_some_and(|value| !value.is_empty() && value != "0")
 }
 
-/// One of two amounts: of the default share, or of the long run.
+/// Returns `long` in the long run, and `default` otherwise.
 pub fn share<T>(default: T, long: T) -> T {
     if long_run() { long } else { default }
 }

@@ -1,4 +1,4 @@
-//! Backups by real processes: made by a node, looked after without one, and restored into a directory that leads a new cluster.
+//! Backups with real processes: creating them on a node, managing them offline, and restoring them as a new cluster.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -11,8 +11,8 @@ use crate::s3::S3Server;
 const NO: Option<i32> = Some(4);
 
 fn good_json(arguments: &[&str]) -> Value {
-    let told = run_ok(&[arguments, &["--json"]].concat());
-    serde_json::from_str(&told).unwrap_or_else(|error| panic!("{arguments:?}: {error}: {told}"))
+    let printed = run_ok(&[arguments, &["--json"]].concat());
+    serde_json::from_str(&printed).unwrap_or_else(|error| panic!("{arguments:?}: {error}: {printed}"))
 }
 
 fn scan(node: &Node) -> String {
@@ -29,7 +29,7 @@ fn newest(listed: &Value) -> &Value {
 }
 
 #[test]
-fn what_was_backed_up_is_restored_as_a_cluster_that_others_join() {
+fn a_restored_backup_forms_a_cluster_that_other_nodes_can_join() {
     let bed = BackupBed::new("");
     let mut old = bed.node("n1", &["--bootstrap"]);
     old.put("first", "of the full one");
@@ -54,7 +54,7 @@ fn what_was_backed_up_is_restored_as_a_cluster_that_others_join() {
     assert!(run_ok(&to_txn_1).contains("serve --dir"));
     assert!(run_ok(&["check", text(&to_end)]).contains("clean"));
 
-    // The old cluster goes on beside the new one; they have nothing to do with each other.
+    // The old and the new cluster run independently.
     let restored = Node::start(&to_end, &["--config", text(&bed.config)]);
     assert_eq!(scan(&restored), between);
     restored.put("fourth", "of the new cluster");
@@ -66,7 +66,7 @@ fn what_was_backed_up_is_restored_as_a_cluster_that_others_join() {
     let first = Node::start(&to_first, &[]);
     assert!(scan(&first).contains("first") && !scan(&first).contains("second"));
 
-    // What the new cluster would add to the old one's backups is refused, and changes nothing there.
+    // The new cluster cannot append to the old cluster's backups.
     let before = content(&bed.dir("backups"));
     let mixed = run(&["backup", "incremental", "--target", "near", "--node", &restored.address]);
     assert_eq!(mixed.status.code(), FAILED);
@@ -77,7 +77,7 @@ fn what_was_backed_up_is_restored_as_a_cluster_that_others_join() {
 }
 
 #[test]
-fn a_restore_replaces_only_what_it_is_told_to_and_only_by_what_is_sound() {
+fn a_restore_overwrites_data_only_with_the_flag_and_a_valid_backup() {
     let bed = BackupBed::new("");
     let mut node = bed.node("n1", &["--bootstrap"]);
     node.put("a", "backed up");
@@ -99,19 +99,19 @@ fn a_restore_replaces_only_what_it_is_told_to_and_only_by_what_is_sound() {
     }
     let part = content(&bed.dir("backups")).into_iter().find(|(path, _)| text(path).ends_with("part-000001"));
     let (part, sound) = part.expect("a full backup has a part");
-    let mut rotten = sound.clone();
-    *rotten.last_mut().unwrap() ^= 1;
-    std::fs::write(&part, &rotten).unwrap();
+    let mut corrupted = sound.clone();
+    *corrupted.last_mut().unwrap() ^= 1;
+    std::fs::write(&part, &corrupted).unwrap();
     let refused = restore(&["--replace"]);
     assert!(refused.status.code() == NO && stderr(&refused).contains("part-000001"), "{}", stderr(&refused));
     let verified = run(&["backup", "verify", "--at", &bed.place]);
     assert!(verified.status.code() == NO && stdout(&verified).contains("part-000001"), "{}", stdout(&verified));
     let mut after = content(&dir);
     after.retain(|(path, _)| !path.ends_with("restoring"));
-    assert!(after == before, "whatever was refused has changed nothing, but for the mark that one was begun");
+    assert!(after == before, "a rejected restore may only create its marker file");
 
     std::fs::write(&part, &sound).unwrap();
-    // A first start that was cut off must not lead the restored node into the old cluster.
+    // An interrupted first start must not make the restored node join the old cluster.
     let first_start =
         r#"{"name": "n1", "listen": "127.0.0.1:1", "advertise": "127.0.0.1:1", "how": {"join": "127.0.0.1:1"}}"#;
     std::fs::write(dir.join("first-start"), first_start).unwrap();
@@ -137,13 +137,13 @@ fn chains_expire_and_a_dry_run_removes_nothing() {
     // The first full backup, and the increment that leads from it to the second.
     assert_eq!((&would["removed"], did["removed"].as_array().map(Vec::len)), (&did["removed"], Some(2)));
     assert_eq!(good_json(&["backup", "list", "--at", &bed.place])["chains"].as_array().map(Vec::len), Some(2));
-    assert_eq!(run(&["backup", "expire", "--at", &bed.place]).status.code(), Some(2), "no bound, no removal");
+    assert_eq!(run(&["backup", "expire", "--at", &bed.place]).status.code(), Some(2), "a retention limit is required");
     assert!(run_ok(&["backup", "expire", "--at", &bed.place, "--keep-days", "0"]).contains("1 chains stay"));
     assert!(run_ok(&["backup", "verify", "--at", &bed.place]).contains("sound"));
 }
 
 #[test]
-fn a_follower_makes_backups_and_what_is_asked_wrongly_is_refused() {
+fn a_follower_creates_backups_and_invalid_requests_are_rejected() {
     let bed = BackupBed::new("");
     let leader = bed.node("n1", &["--bootstrap"]);
     let follower = bed.node("n2", &["--join", &leader.address]);
@@ -169,13 +169,13 @@ fn a_follower_makes_backups_and_what_is_asked_wrongly_is_refused() {
 }
 
 #[test]
-fn a_run_that_follows_archives_what_is_committed_and_ends_with_its_client() {
+fn backup_follow_archives_commits_and_stops_when_its_client_exits() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);
     node.put("a", "1");
     let line = ["backup", "follow", "--target", "near", "--node", &node.address, "--every", "1", "--json"];
     let mut client = Process::start(&line, &bed.dir("follow.log"));
-    client.line("the full one that it begins with", |line| line.contains("\"full\"").then_some(()));
+    client.line("the initial full backup", |line| line.contains("\"full\"").then_some(()));
     node.put("b", "2");
     let saved = |client: &mut Process, txn: u64| {
         client.line("an archived txn", |line| {
@@ -200,7 +200,7 @@ fn a_run_that_follows_archives_what_is_committed_and_ends_with_its_client() {
 }
 
 #[test]
-fn a_full_backup_whose_client_goes_away_stops_and_goes_on_with_the_next() {
+fn a_full_backup_stops_when_its_client_exits_and_can_be_resumed() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);
     for number in 0..40 {
@@ -209,7 +209,7 @@ fn a_full_backup_whose_client_goes_away_stops_and_goes_on_with_the_next() {
     let status = || good_json(&["backup", "status", "--node", &node.address]);
     let line = ["backup", "full", "--target", "near", "--node", &node.address, "--limit-mib-s", "1"];
     let mut client = Process::start(&line, &bed.dir("full.log"));
-    wait_for("it is under way", || status()["running"]["done_bytes"].as_u64().filter(|done| *done > 0));
+    wait_for("the backup makes progress", || status()["running"]["done_bytes"].as_u64().filter(|done| *done > 0));
     client.end(Signal::KILL);
     let stopped =
         wait_for("the run has ended with its client", || Some(status()).filter(|now| now["running"].is_null()));
@@ -226,15 +226,15 @@ fn a_full_backup_whose_client_goes_away_stops_and_goes_on_with_the_next() {
 }
 
 #[test]
-fn a_node_that_ends_saves_what_its_backup_has_read() {
+fn a_node_flushes_its_running_backup_at_shutdown() {
     let bed = BackupBed::new("");
     let mut node = bed.node("n1", &["--bootstrap"]);
     node.put("a", "1");
     let line = ["backup", "follow", "--target", "near", "--node", &node.address, "--every", "3600", "--json"];
     let mut client = Process::start(&line, &bed.dir("follow.log"));
-    client.line("the full one that it begins with", |line| line.contains("\"full\"").then_some(()));
+    client.line("the initial full backup", |line| line.contains("\"full\"").then_some(()));
     node.put("b", "2");
-    // Nothing is due for an hour; the end saves what was committed before it all the same.
+    // The next flush is an hour away, but the shutdown still archives all earlier commits.
     node.process.stop(Signal::TERM);
     client.wait();
     let listed = good_json(&["backup", "list", "--at", &bed.place]);
@@ -243,7 +243,7 @@ fn a_node_that_ends_saves_what_its_backup_has_read() {
 }
 
 #[test]
-fn a_bucket_is_a_target_and_a_place_to_restore_from() {
+fn backup_and_restore_work_with_a_bucket() {
     let server = S3Server::start(7);
     let bed = BackupBed::in_bucket(&server, "calamus/eu-1");
     let with_bucket = |arguments: &[&str]| {

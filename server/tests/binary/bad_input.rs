@@ -1,5 +1,5 @@
-//! What a malformed command line, a wrong directory or a taken port gets: an error that names it and says what to do,
-//! the documented exit code, and nothing changed.
+//! Malformed command lines, wrong directories and occupied ports. Each must produce an error with the cause and the
+//! remedy, return the documented exit code, and change nothing.
 
 use std::fs;
 use std::io::Write;
@@ -14,7 +14,7 @@ const DONE: i32 = 0;
 const FAILED: i32 = 1;
 const USAGE: i32 = 2;
 
-/// Runs the binary; its exit code must be `code` and its stderr hold every one of `words`.
+/// Runs the binary. Asserts that it exits with `code` and that stderr contains all of `words`.
 #[track_caller]
 fn refused(arguments: &[&str], code: i32, words: &[&str]) {
     let output = run(arguments);
@@ -57,21 +57,21 @@ fn malformed_command_lines() {
     for (arguments, words) in cases {
         refused(arguments, USAGE, words);
     }
-    assert_eq!(content(temp.path()), [], "a malformed command line leaves nothing behind");
+    assert_eq!(content(temp.path()), [], "a malformed command line must create no files");
 }
 
 #[test]
-fn marks_of_free_space_that_contradict_each_other_are_refused() {
+fn contradictory_free_space_thresholds_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let start = ["serve", "--dir", text(&dir), "--bootstrap", "--name", "n1", "--listen", "127.0.0.1:0"];
     let marks = ["--space-low-mib", "200", "--space-high-mib", "100"];
     refused(&[&start[..], &marks[..]].concat(), FAILED, &["--space-high-mib", "100 MiB", "200 MiB", "next:"]);
-    assert_eq!(content(temp.path()), [], "a start that is refused leaves nothing behind");
+    assert_eq!(content(temp.path()), [], "a rejected start must create no files");
 }
 
 #[test]
-fn a_first_start_needs_its_flags_and_makes_nothing_without_them() {
+fn a_first_start_without_the_required_flags_creates_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let at = text(&dir);
@@ -82,10 +82,10 @@ fn a_first_start_needs_its_flags_and_makes_nothing_without_them() {
     refused(&everywhere, FAILED, &["--advertise"]);
     let nowhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "no.such.host.invalid:1"];
     refused(&nowhere, FAILED, &["no.such.host.invalid"]);
-    let nobody = free_address();
+    let unused = free_address();
     let join =
-        ["serve", "--dir", at, "--name", "n1", "--listen", "127.0.0.1:0", "--join", &nobody, "--join-wait-s", "0"];
-    refused(&join, FAILED, &[&nobody, "check the address after --join"]);
+        ["serve", "--dir", at, "--name", "n1", "--listen", "127.0.0.1:0", "--join", &unused, "--join-wait-s", "0"];
+    refused(&join, FAILED, &[&unused, "check the address after --join"]);
     assert!(!dir.exists(), "no directory was made");
 }
 
@@ -122,14 +122,14 @@ fn a_port_in_use() {
 }
 
 #[test]
-fn nobody_at_the_endpoints() {
-    let nobody = free_address();
-    refused(&["cluster", "status", "--endpoints", &nobody], FAILED, &[&nobody, "--endpoints"]);
-    refused(&["cluster", "remove", "n1", "--endpoints", &nobody], FAILED, &["n1", &nobody]);
+fn unreachable_endpoints() {
+    let unused = free_address();
+    refused(&["cluster", "status", "--endpoints", &unused], FAILED, &[&unused, "--endpoints"]);
+    refused(&["cluster", "remove", "n1", "--endpoints", &unused], FAILED, &["n1", &unused]);
 }
 
 #[test]
-fn one_process_and_one_name_and_one_cluster_for_a_directory() {
+fn a_directory_belongs_to_one_process_one_name_and_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, other) = (temp.path().join("n1"), temp.path().join("other"));
     let mut node = Node::start(&dir, &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"]);
@@ -137,7 +137,7 @@ fn one_process_and_one_name_and_one_cluster_for_a_directory() {
 
     let pid = node.process.id().to_string();
     refused(&["serve", "--dir", text(&dir)], FAILED, &[text(&dir), "another process", "pid"]);
-    assert_eq!(fs::read_to_string(dir.join("pid")).unwrap().trim(), pid, "the first one's process id stands");
+    assert_eq!(fs::read_to_string(dir.join("pid")).unwrap().trim(), pid, "the pid file must not change");
     refused(&["dev", "--dir", text(&dir)], FAILED, &["single node"]);
     let twin = temp.path().join("twin");
     let taken = ["serve", "--dir", text(&twin), "--name", "n1", "--listen", "127.0.0.1:0", "--join", &node.address];
@@ -150,7 +150,7 @@ fn one_process_and_one_name_and_one_cluster_for_a_directory() {
     let wrong = ["serve", "--dir", text(&dir), "--join", &second.address];
     refused(&wrong, FAILED, &["another cluster", &second.address, "--join"]);
     second.process.stop(Signal::TERM);
-    // It is still what it was.
+    // The rejected starts have not changed the node.
     let mut again = Node::start(&dir, &[]);
     assert_eq!(again.address, node.address);
     again.process.stop(Signal::TERM);
@@ -165,7 +165,7 @@ fn a_damaged_directory() {
     let meta = dir.join("node.meta");
     let good = fs::read(&meta).unwrap();
     let mut bad = good.clone();
-    // One bit of every 16 bytes: both slots are damaged wherever they are.
+    // Flip a bit every 16 bytes, which damages both slots regardless of their offsets.
     bad.iter_mut().step_by(16).for_each(|byte| *byte ^= 0x40);
     fs::write(&meta, &bad).unwrap();
     let before = content(&dir);
@@ -176,18 +176,18 @@ fn a_damaged_directory() {
     node.process.stop(Signal::TERM);
 }
 
-/// Runs the binary with this on its standard input, through a pipe; its exit code and its stdout.
+/// Runs the binary with `input` piped to stdin. Returns the exit code and stdout.
 fn piped(arguments: &[&str], input: &str) -> (i32, String) {
     let mut command = calamus(arguments);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    // It may end before it has read all.
+    // The process may exit before it has read all input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
 }
 
 #[test]
-fn documents_go_in_by_a_pipe_and_come_back() {
+fn piped_documents_round_trip() {
     let temp = tempfile::tempdir().unwrap();
     let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let at = |line: &str, input: &str| {
@@ -200,12 +200,12 @@ fn documents_go_in_by_a_pipe_and_come_back() {
         assert!(code == DONE && said.contains("documents          2 "), "{said}");
         assert_eq!(at(&format!("scan {tree} --jsonl"), ""), (DONE, documents.to_owned()));
     }
-    // One line more of a key that is there in the file: counted, and named with both lines.
+    // A duplicate key is counted and reported with both line numbers.
     let (_, said) = at("load --tree v --key id", &format!("{documents}{{\"id\":\"a\"}}\n"));
     assert!(said.contains("1 replaced an earlier one: a (line 3 after line 2)"), "{said}");
-    // Bytes that are no text come back too.
+    // Binary data round-trips too.
     at("put t ff00 fe --hex", "");
-    assert_eq!(at("scan t --jsonl", ""), (FAILED, documents.to_owned()), "one value is no document");
+    assert_eq!(at("scan t --jsonl", ""), (FAILED, documents.to_owned()), "one value is not JSON");
     let entries = at("scan t --json", "").1;
     assert_eq!(at("load - --tree w --entries", &entries).0, DONE);
     assert_eq!(at("scan w --hex", ""), at("scan t --hex", ""));

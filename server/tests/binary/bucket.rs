@@ -1,11 +1,11 @@
-//! Backups in a bucket: a real S3-compatible server over HTTP, with answers that fail and connections that break.
+//! Backups to an S3-compatible HTTP server, with injected error responses and dropped connections.
 
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::s3::{BUCKET, S3Server, Wrong};
+use crate::s3::{BUCKET, S3Fault, S3Server};
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::backup::{
     BackupOptions, BackupProgress, BackupStore, Backups, DirectoryStore, NewNode, RestoreOptions, StoreError,
@@ -19,14 +19,14 @@ use rand::{RngCore, SeedableRng};
 const QUICK: RetryPolicy = RetryPolicy { retries: 8, first_wait: Duration::from_millis(1) };
 
 fn bucket(server: &S3Server, prefix: &str) -> BucketStore {
-    BucketStore::with(server.builder(), BUCKET, prefix, QUICK).expect("the server is described")
+    BucketStore::with(server.builder(), BUCKET, prefix, QUICK).expect("the configuration is valid")
 }
 
 fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk::new())
 }
 
-fn go_on(_: BackupProgress) -> ControlFlow<()> {
+fn keep_running(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
@@ -41,11 +41,11 @@ fn random_bytes(seed: u64, count: usize) -> Vec<u8> {
     bytes
 }
 
-/// What the door to places promises, of a bucket and of a directory alike.
+/// Checks the [`BackupStore`] contract, which applies to both buckets and directories.
 fn keeps_the_contract(store: &dyn BackupStore) {
     assert_eq!(names(store, ""), []);
     assert!(matches!(store.read("a/manifest", 0, 10), Err(StoreError::NotFound { name }) if name == "a/manifest"));
-    store.delete("a/manifest").expect("none is fine");
+    store.delete("a/manifest").expect("deleting a missing object succeeds");
 
     store.put("a/manifest", b"one").expect("put");
     store.put("a/manifest", b"another").expect("put over it");
@@ -53,8 +53,8 @@ fn keeps_the_contract(store: &dyn BackupStore) {
     store.put("ab/manifest", b"of another").expect("put");
     assert_eq!(store.read("a/manifest", 0, 100).expect("readable"), b"another");
     assert_eq!(store.read("a/manifest", 2, 3).expect("readable"), b"oth");
-    assert_eq!(store.read("a/manifest", 7, 3).expect("the end is no error"), b"");
-    assert_eq!(store.read("a/expired", 0, 3).expect("nor is an empty one"), b"");
+    assert_eq!(store.read("a/manifest", 7, 3).expect("reading at the end succeeds"), b"");
+    assert_eq!(store.read("a/expired", 0, 3).expect("an empty object is readable"), b"");
     let all = [("a/expired", 0), ("a/manifest", 7), ("ab/manifest", 10)].map(|(name, bytes)| (name.to_owned(), bytes));
     assert_eq!(names(store, ""), all);
     assert_eq!(names(store, "a/"), all[..2]);
@@ -109,7 +109,7 @@ fn prefixes_of_a_bucket_do_not_see_each_other() {
     assert_eq!(names(&bucket(&server, ""), "one/").len(), 1);
 }
 
-/// A database that grows between backups.
+/// Adds data between backups.
 fn put_some(database: &Database, round: u64) {
     for number in 0..20_u64 {
         let value = random_bytes(round * 1000 + number, 40_000);
@@ -121,8 +121,8 @@ fn put_some(database: &Database, round: u64) {
     }
 }
 
-/// Does it until it succeeds: what a request that was done and whose answer was lost leaves may be refused once.
-fn persevere<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
+/// Retries until `attempt` succeeds. If a response is lost, the effect of its request may make the next attempt fail.
+fn retry<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let mut last = String::new();
     for _ in 0..20 {
         match attempt() {
@@ -130,13 +130,13 @@ fn persevere<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut() -> R
             Err(error) => last = error.to_string(),
         }
     }
-    panic!("{what} failed twenty times; at last: {last}");
+    panic!("{what} failed 20 times; last error: {last}");
 }
 
 fn restored_equals(backups: &Backups, database: &Database, directory: &Path) {
     let node = NewNode { name: "r", listen: "127.0.0.1:1", advertise: "127.0.0.1:1", membership: None };
     let options = RestoreOptions::default();
-    let report = persevere("a restore", || backups.restore(&disk(), directory, node, &options, &mut go_on));
+    let report = retry("a restore", || backups.restore(&disk(), directory, node, &options, &mut keep_running));
     let applied = database.engine().applied();
     assert_eq!((report.restored.txn_id, report.restored.digest), (applied.txn_id.0, applied.digest.0));
     let checked = check_directory(&disk(), directory, &mut |_| {}).expect("it can be checked");
@@ -144,7 +144,7 @@ fn restored_equals(backups: &Backups, database: &Database, directory: &Path) {
 }
 
 #[test]
-fn backups_get_through_answers_that_fail_and_connections_that_break() {
+fn backups_survive_error_responses_and_dropped_connections() {
     let mut seen = Vec::new();
     for seed in 0..4 {
         let temp = tempfile::tempdir().unwrap();
@@ -156,28 +156,30 @@ fn backups_get_through_answers_that_fail_and_connections_that_break() {
         database.write(|txn| txn.create_tree("t").map(|_| ())).unwrap();
         server.go_wrong(20);
         put_some(&database, 0);
-        persevere("a full backup", || backups.full(database.engine(), &mut go_on));
+        retry("a full backup", || backups.full(database.engine(), &mut keep_running));
         for round in 1..4 {
             put_some(&database, round);
-            persevere("an increment", || backups.incremental(database.engine(), &mut go_on));
+            retry("an increment", || backups.incremental(database.engine(), &mut keep_running));
         }
-        let report = persevere("a look at all of it", || backups.verify(&mut go_on));
+        let report = retry("verification", || backups.verify(&mut keep_running));
         assert!(report.is_sound() && report.backups >= 2, "seed {seed}: {report:?}");
         restored_equals(&backups, &database, &temp.path().join("restored"));
         let (requests, wrong) = server.counts();
         println!("seed {seed}: {requests} requests, {} of them went wrong", wrong.len());
         seen.extend(wrong);
     }
-    for way in [Wrong::Refused, Wrong::AnsweredWithError, Wrong::CutBefore, Wrong::CutAfter, Wrong::CutWithin] {
-        assert!(seen.contains(&way), "{way:?} was never tried");
+    for fault in
+        [S3Fault::Refused, S3Fault::AnsweredWithError, S3Fault::CutBefore, S3Fault::CutAfter, S3Fault::CutWithin]
+    {
+        assert!(seen.contains(&fault), "{fault:?} was never tried");
     }
 }
 
 #[test]
-fn a_service_that_only_fails_is_an_error_that_names_it() {
+fn persistent_failures_are_reported_with_the_endpoint() {
     let server = S3Server::start(1);
-    let patience = RetryPolicy { retries: 2, first_wait: Duration::from_millis(1) };
-    let store = BucketStore::with(server.builder(), BUCKET, "a", patience).unwrap();
+    let policy = RetryPolicy { retries: 2, first_wait: Duration::from_millis(1) };
+    let store = BucketStore::with(server.builder(), BUCKET, "a", policy).unwrap();
     server.go_wrong(100);
     let errors = [
         store.put("a/manifest", b"1").unwrap_err(),
@@ -189,7 +191,7 @@ fn a_service_that_only_fails_is_an_error_that_names_it() {
         assert!(error.to_string().contains(&server.endpoint()), "{error}");
     }
     server.go_wrong(0);
-    let stranger = BucketStore::with(server.builder().with_secret_access_key("wrong"), BUCKET, "a", patience).unwrap();
+    let stranger = BucketStore::with(server.builder().with_secret_access_key("wrong"), BUCKET, "a", policy).unwrap();
     let refused = stranger.put("a/manifest", b"1").unwrap_err().to_string();
     assert!(refused.contains("403") || refused.to_lowercase().contains("signature"), "{refused}");
 }

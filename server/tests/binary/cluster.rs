@@ -1,11 +1,11 @@
-//! `calamus cluster` when nodes hang or are not there: other endpoints are asked, and the answer comes in time.
+//! `calamus cluster` with hung or unreachable nodes: it tries the other endpoints and responds in time.
 
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{Node, Process, free_address, voters};
 
-/// Runs `calamus cluster ... --json`, which must end by itself; its exit code and its answer.
+/// Runs `calamus cluster ... --json` until it exits. Returns the exit code and the output.
 fn cluster(log: &std::path::Path, arguments: &[&str]) -> (Option<i32>, Value) {
     let mut process = Process::start(&[&["cluster"], arguments, &["--json"]].concat(), log);
     let code = process.wait().code();
@@ -14,7 +14,7 @@ fn cluster(log: &std::path::Path, arguments: &[&str]) -> (Option<i32>, Value) {
 }
 
 #[test]
-fn an_endpoint_that_hangs_is_passed_over_and_a_change_without_a_quorum_is_answered() {
+fn a_hung_endpoint_is_skipped_and_a_change_without_a_quorum_returns() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
     let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
@@ -26,7 +26,7 @@ fn an_endpoint_that_hangs_is_passed_over_and_a_change_without_a_quorum_is_answer
     let (code, answer) = cluster(&log, &["remove", "nobody", "--endpoints", &endpoints]);
     assert_eq!((code, &answer["outcome"]), (Some(1), &Value::from("not_committed")), "{answer}");
     assert!(answer["message"].as_str().unwrap().contains("no member is called"), "{answer}");
-    // Without its quorum n1 takes no entry, or has taken one whose outcome it does not know.
+    // Without a quorum, n1 either rejects the entry or appends it with an unknown outcome.
     let (code, answer) = cluster(&log, &["remove", "n2", "--endpoints", &endpoints]);
     let expected = if answer["outcome"] == "unknown" { 3 } else { 1 };
     assert_eq!(code, Some(expected), "{answer}");
@@ -34,9 +34,9 @@ fn an_endpoint_that_hangs_is_passed_over_and_a_change_without_a_quorum_is_answer
 }
 
 #[test]
-fn nobody_there_is_an_answer_in_json_too() {
+fn an_unreachable_cluster_is_reported_in_json() {
     let temp = tempfile::tempdir().unwrap();
-    let nobody = free_address();
-    let (code, answer) = cluster(&temp.path().join("log"), &["status", "--endpoints", &nobody]);
+    let unused = free_address();
+    let (code, answer) = cluster(&temp.path().join("log"), &["status", "--endpoints", &unused]);
     assert_eq!((code, &answer["error"]), (Some(1), &Value::from("unreachable")), "{answer}");
 }

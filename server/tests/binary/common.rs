@@ -297,7 +297,7 @@ impl BackupBed {
     }
 }
 
-/// All files below a directory with their bytes, in order of name; for "nothing changed".
+/// All files under a directory with their contents, sorted by path. Used to assert that nothing changed.
 pub fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
     let Ok(entries) = std::fs::read_dir(dir) else { return found };

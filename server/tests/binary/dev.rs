@@ -1,4 +1,4 @@
-//! `calamus dev`: three nodes, a kill, a restart by hand, an end in order, equal files, and no process left over.
+//! `calamus dev`: startup, kills, manual restarts and shutdown. Files must end up identical and no process may leak.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use crate::common::{BINARY, LIMIT, Node, Process, calamus, is_alive, members, ru
 struct Dev {
     process: Process,
     started: Value,
-    /// Events that came before one that was waited for.
+    /// Events that were skipped while waiting for another event.
     passed: Vec<Value>,
 }
 
@@ -31,7 +31,7 @@ impl Dev {
         Dev { process, started, passed: Vec::new() }
     }
 
-    /// The next event of this name; those that come before it may be asked for later.
+    /// Returns the next event with this name. Skipped events remain available to later calls.
     fn event(&mut self, name: &str) -> Value {
         if let Some(at) = self.passed.iter().position(|event| event["event"] == name) {
             return self.passed.remove(at);
@@ -45,7 +45,7 @@ impl Dev {
         }
     }
 
-    /// What `cluster status` says of all nodes, once they have these roles and all of them answer.
+    /// Waits until all nodes are reachable and have these roles. Returns their status.
     fn nodes(&self, roles: &[&str]) -> Vec<Value> {
         wait_for("all nodes in their roles", || {
             let nodes = members(self.endpoints())?;
@@ -56,7 +56,7 @@ impl Dev {
         })
     }
 
-    /// Every one of these was acknowledged, so it is there.
+    /// Asserts that these acknowledged keys exist.
     fn assert_there(&self, keys: &[String]) {
         for key in keys {
             let output = run(&["get", "t", key, "--endpoints", self.endpoints()]);
@@ -87,7 +87,7 @@ fn kill(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid as i32).expect("positive"), signal).expect("the process is there");
 }
 
-/// Puts through the node at `address`, trying on while there is no leader.
+/// Writes a key through the node at `address`. Retries while there is no leader.
 async fn put(address: &str, key: &str) {
     let mut last = None;
     let until = std::time::Instant::now() + LIMIT;
@@ -112,7 +112,7 @@ fn assert_equal_and_clean(dir: &Path) {
     calamus_harness::compare::clean_and_equal(Path::new(BINARY), &nodes).unwrap();
 }
 
-/// For each frame of a node: its index and hash.
+/// The hashes of a node's frames, by index.
 fn frames(dir: &Path, name: &str) -> std::collections::BTreeMap<u64, String> {
     let output = run(&["journal", dir.join(name).to_str().expect("UTF-8"), "--frames", "--json"]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
@@ -125,7 +125,7 @@ fn frames(dir: &Path, name: &str) -> std::collections::BTreeMap<u64, String> {
 }
 
 #[tokio::test]
-async fn a_cluster_comes_up_loses_a_node_gets_it_back_and_ends_equal() {
+async fn replicas_are_identical_after_a_node_is_killed_and_restarted() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
     let mut dev = Dev::start(&dir);
@@ -135,7 +135,7 @@ async fn a_cluster_comes_up_loses_a_node_gets_it_back_and_ends_equal() {
         put(dev.field(node, "address").as_str().unwrap(), &keys[node]).await;
     }
 
-    // Kill the leader; the others go on, and the killed one comes back by the command that is shown.
+    // Kill the leader. The other nodes keep serving, and the printed command restarts it.
     let roles = dev.nodes(&["follower", "follower", "leader"]);
     let leader = roles.iter().position(|node| node["role"] == "leader").unwrap();
     let name = dev.field(leader, "name").as_str().unwrap().to_owned();
@@ -166,7 +166,7 @@ async fn a_cluster_comes_up_loses_a_node_gets_it_back_and_ends_equal() {
     let [one, two, three] = ["n1", "n2", "n3"].map(|name| frames(&dir, name));
     assert!(one.len() > 5 && one == two && two == three, "{one:?}\n{two:?}\n{three:?}");
 
-    // It goes on where it was, at the same addresses.
+    // A second run keeps the data and the addresses.
     let mut again = Dev::start(&dir);
     assert_eq!(again.endpoints(), dev.endpoints());
     put(again.field(0, "address").as_str().unwrap(), "another day").await;
@@ -176,7 +176,7 @@ async fn a_cluster_comes_up_loses_a_node_gets_it_back_and_ends_equal() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_runs_on_the_same_ports_is_not_taken_for_ones_own_and_is_left_alone() {
+async fn another_cluster_on_the_same_ports_is_detected_and_left_alone() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, other] = ["mine", "other"].map(|name| temp.path().join(name));
     let mut mine = Dev::start(&dir);
@@ -199,7 +199,7 @@ async fn a_cluster_that_runs_on_the_same_ports_is_not_taken_for_ones_own_and_is_
 }
 
 #[tokio::test]
-async fn a_node_whose_directory_was_removed_takes_its_own_place() {
+async fn a_wiped_node_replaces_its_old_member() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
     let mut dev = Dev::start(&dir);
@@ -209,7 +209,7 @@ async fn a_node_whose_directory_was_removed_takes_its_own_place() {
 
     let mut dev = Dev::start(&dir);
     put(dev.field(1, "address").as_str().unwrap(), "new").await;
-    // The old self is gone: three, and all answer.
+    // The old member was removed, so there are three members and all are reachable.
     dev.nodes(&["follower", "follower", "leader"]);
     dev.assert_there(&["old".to_owned(), "new".to_owned()]);
     dev.process.stop(Signal::TERM);
@@ -217,7 +217,7 @@ async fn a_node_whose_directory_was_removed_takes_its_own_place() {
     assert!(data[0] == data[1] && data[1] == data[2], "the data files differ");
 }
 
-/// The one data file of a node: seeding makes a new generation.
+/// Reads a node's only data file. Its path varies because seeding creates a new generation.
 fn data_file(dir: &Path) -> Vec<u8> {
     let mut generations: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
@@ -229,7 +229,7 @@ fn data_file(dir: &Path) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_node_without_a_quorum_is_not_healthy_until_there_is_one_again() {
+async fn a_node_is_unhealthy_while_it_has_no_quorum() {
     use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving};
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
@@ -242,7 +242,8 @@ async fn a_node_without_a_quorum_is_not_healthy_until_there_is_one_again() {
     let of = |service: &str| HealthCheckRequest { service: service.to_owned() };
     let mut watched = client.watch(of("calamus.v1.Kv")).await.unwrap().into_inner();
     let mut until = async |wanted| {
-        let seen = async { while watched.message().await.unwrap().expect("the watch goes on").status() != wanted {} };
+        let seen =
+            async { while watched.message().await.unwrap().expect("the stream stays open").status() != wanted {} };
         tokio::time::timeout(LIMIT, seen).await.expect("the health changes");
     };
     until(Serving).await;
@@ -253,7 +254,7 @@ async fn a_node_without_a_quorum_is_not_healthy_until_there_is_one_again() {
     until(NotServing).await;
     assert_eq!(client.check(of("")).await.unwrap().into_inner().status(), NotServing);
     assert_eq!(client.check(of("liveness")).await.unwrap().into_inner().status(), Serving);
-    // The terminal is closed.
+    // Simulate closing the terminal.
     dev.process.signal(Signal::HUP);
     assert_eq!(dev.event("signal")["name"], "SIGHUP");
     let n2 = dir.join("n2");
@@ -277,7 +278,7 @@ fn is_running(pid: u32) -> bool {
 }
 
 #[test]
-fn a_port_taken_by_another_process_is_told_and_no_node_is_left() {
+fn an_occupied_port_is_reported_and_no_node_is_leaked() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
     let mut dev = Dev::start(&dir);
@@ -294,7 +295,7 @@ fn a_port_taken_by_another_process_is_told_and_no_node_is_left() {
     assert_eq!(processes_of(&dir), [] as [u32; 0], "no node is left");
 }
 
-/// The processes that were started on a directory below this one.
+/// The processes whose command line contains `dir`.
 fn processes_of(dir: &Path) -> Vec<u32> {
     let own = |entry: std::io::Result<std::fs::DirEntry>| {
         let pid: u32 = entry.ok()?.file_name().to_str()?.parse().ok()?;
@@ -305,7 +306,7 @@ fn processes_of(dir: &Path) -> Vec<u32> {
 }
 
 #[test]
-fn nodes_started_by_hand_are_shown_when_they_end_and_do_not_outlive_the_cluster_when_they_hang() {
+fn manually_started_nodes_are_monitored_and_killed_if_they_hang_at_shutdown() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
     for asked_twice in [false, true] {

@@ -1,5 +1,5 @@
-//! What the machine does to a node that runs for long: logs that cannot be written, signals, few open files, a disk that
-//! fails for a while.
+//! Host problems that a long-running node must survive: unwritable logs, signals, a low file descriptor limit and
+//! temporary disk failures.
 
 use std::fs::File;
 use std::io::{PipeReader, Read};
@@ -18,18 +18,18 @@ fn has(node: &Node, key: &str) {
     assert_eq!(output.stdout, b"v", "{key}: {}", stderr(&output));
 }
 
-/// A place for the log where nothing can be written, and what keeps it so.
+/// Returns an unwritable log destination, and the pipe reader that must stay open, if any.
 fn bad_log(kind: &str) -> (Stdio, Option<PipeReader>) {
     if kind == "full" {
         return (File::options().write(true).open("/dev/full").unwrap().into(), None);
     }
     let (reader, writer) = std::io::pipe().unwrap();
-    // A pipe that nobody reads fills up at once, since the log is a long one.
+    // The trace log quickly fills an unread pipe.
     (writer.into(), (kind == "unread").then_some(reader))
 }
 
 #[test]
-fn a_node_goes_on_without_its_log_and_after_signals_that_mean_nothing_to_it() {
+fn a_node_survives_an_unwritable_log_and_irrelevant_signals() {
     let temp = tempfile::tempdir().unwrap();
     for kind in ["full", "closed", "unread"] {
         let dir = temp.path().join(kind);
@@ -53,7 +53,7 @@ fn a_node_goes_on_without_its_log_and_after_signals_that_mean_nothing_to_it() {
 }
 
 #[test]
-fn idle_connections_do_not_keep_others_out_where_few_files_may_be_open() {
+fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut command = Command::new("sh");
@@ -74,7 +74,7 @@ fn idle_connections_do_not_keep_others_out_where_few_files_may_be_open() {
 }
 
 #[test]
-fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
+fn a_node_restarts_itself_when_its_disk_recovers() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
     let mut node = node_on_a_controlled_disk(&dir, &control);
@@ -89,11 +89,11 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
     });
     node.process.wait_for_log("cannot start again yet");
     std::fs::write(&control, "").unwrap();
-    // At the address that it had, though it was told to take any port.
+    // The node keeps its address, although it was started with port 0.
     let address = node.process.line("a start", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
     assert_eq!(address, node.address);
     node.ready();
-    assert_eq!(pid(&dir), before, "to a supervisor nothing has ended");
+    assert_eq!(pid(&dir), before, "a supervisor must see the same process");
     has(&node, "before");
     node.put("after", "v");
     node.process.stop(Signal::TERM);
@@ -102,7 +102,7 @@ fn a_node_whose_disk_failed_starts_again_by_itself_when_the_disk_works() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_node_says_what_its_file_system_cannot_promise() {
+fn a_node_warns_about_a_file_system_that_is_not_durable() {
     let temp = tempfile::tempdir_in("/dev/shm").unwrap();
     let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--reserve-mib", "1"];
     let node = Node::spawn(&temp.path().join("n1"), &flags);
@@ -110,7 +110,7 @@ fn a_node_says_what_its_file_system_cannot_promise() {
 }
 
 #[test]
-fn a_variable_that_is_set_to_nothing_is_not_set() {
+fn an_empty_environment_variable_counts_as_unset() {
     let temp = tempfile::tempdir().unwrap();
     let empty = ["CALAMUS_ADVERTISE", "CALAMUS_WORKERS", "CALAMUS_CONFIG"].map(|name| (name, String::new()));
     let mut node =
@@ -140,7 +140,7 @@ fn a_node_whose_disk_hangs_does_not_count_as_working() {
     let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
     let node = node_on_a_controlled_disk(&dir, &control);
     std::fs::write(&control, "hang_syncs\n").unwrap();
-    let said = wait_for("the status says it", || {
+    let said = wait_for("the status reports the hung disk", || {
         let _ = run(&["put", "t", "k", "v", "--timeout", "0.5", "--endpoints", &node.address]);
         let status = run(&["cluster", "status", "--endpoints", &node.address]);
         String::from_utf8(status.stdout).ok().filter(|said| said.contains("waits for its disk"))

@@ -1,4 +1,4 @@
-//! The README and the manual do what they say: their commands exist, and their examples run as typed.
+//! Checks the README and the manual: their commands must exist, and their examples must run as written.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -33,7 +33,7 @@ fn pages() -> Vec<(PathBuf, String)> {
     paths.into_iter().map(|path| (path.clone(), std::fs::read_to_string(path).expect("text"))).collect()
 }
 
-/// The fenced blocks of a page, each with what stands behind its opening fence.
+/// The fenced code blocks of a page, each with its language tag.
 fn blocks(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut found = Vec::new();
     let mut lines = text.lines();
@@ -45,13 +45,13 @@ fn blocks(text: &str) -> Vec<(&str, Vec<&str>)> {
     found
 }
 
-/// The words of a command up to its comment or to where another one begins.
+/// Splits a command into words, stopping at a comment or a shell operator.
 fn words(line: &str) -> Vec<&str> {
     let ends = |word: &&str| !word.starts_with(['#', '|', '&', ';', '<', '>']);
     line.split_whitespace().take_while(ends).map(|word| word.trim_matches(['`', '"', '\''])).collect()
 }
 
-/// What `--help` says of each command, asked for once.
+/// Caches the `--help` output of each command.
 #[derive(Default)]
 struct Help(HashMap<String, Option<String>>);
 
@@ -64,7 +64,7 @@ impl Help {
         self.0.entry(command.join(" ")).or_insert_with(ask).as_deref()
     }
 
-    /// What is wrong with this command line.
+    /// Describes the first unknown command or flag in `words`, if any.
     fn missing(&mut self, words: &[&str]) -> Option<String> {
         let name = words.first().filter(|word| !word.starts_with('-'))?;
         let Some(mut help) = self.of(&[name]).map(str::to_owned) else {
@@ -76,14 +76,14 @@ impl Help {
             help = found.to_owned();
         }
         let flags = words.iter().filter(|word| word.starts_with("--") && word.len() > 2);
-        let flags = flags.map(|flag| flag.split('=').next().expect("something"));
+        let flags = flags.map(|flag| flag.split('=').next().expect("not empty"));
         let known = |flag: &str| help.split([' ', ',', '\n', '=', '[']).any(|word| word == flag);
         flags.into_iter().find(|flag| !known(flag)).map(|flag| format!("{name} has no {flag}"))
     }
 }
 
 #[test]
-fn every_command_that_the_manual_shows_is_one_with_all_its_flags() {
+fn every_command_and_flag_in_the_manual_exists() {
     let (mut help, mut wrong, mut looked_up) = (Help::default(), String::new(), 0);
     for (path, text) in pages() {
         for (_, lines) in blocks(&text) {
@@ -93,7 +93,7 @@ fn every_command_that_the_manual_shows_is_one_with_all_its_flags() {
                 let Some(rest) = line.strip_prefix("calamus ") else { continue };
                 looked_up += 1;
                 if let Some(missing) = help.missing(&words(rest)) {
-                    writeln!(wrong, "{}: {line}: {missing}", path.display()).expect("a text takes all");
+                    writeln!(wrong, "{}: {line}: {missing}", path.display()).expect("writing to a String cannot fail");
                 }
             }
         }
@@ -102,16 +102,16 @@ fn every_command_that_the_manual_shows_is_one_with_all_its_flags() {
     assert!(looked_up > 50, "only {looked_up} were found");
 }
 
-/// A cluster of three in a folder of its own, in which a shell runs what a reader would type.
-struct Place {
+/// A three-node cluster in a temporary directory, where a shell runs the examples.
+struct Sandbox {
     dev: Process,
     folder: PathBuf,
     path: String,
     endpoints: String,
 }
 
-impl Place {
-    fn new(temp: &Path) -> Place {
+impl Sandbox {
+    fn new(temp: &Path) -> Sandbox {
         let (bin, folder) = (temp.join("bin"), temp.join("folder"));
         std::fs::create_dir(&bin).unwrap();
         std::fs::create_dir_all(folder.join("tests")).unwrap();
@@ -126,12 +126,12 @@ impl Place {
         });
         let endpoints = started["endpoints"].as_str().expect("text").to_owned();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
-        Place { dev, folder, path, endpoints }
+        Sandbox { dev, folder, path, endpoints }
     }
 
-    /// What a reader gets to see who types this into bash.
+    /// Runs a command line in bash, with stderr redirected to stdout.
     fn type_in(&self, typed: &str) -> Output {
-        // With the environment that `calamus` gets in all tests.
+        // Use the same clean environment as the other tests.
         let mut bash = calamus_harness::process::clean_command("bash");
         bash.args(["-o", "pipefail", "-c", &format!("exec 2>&1\n{typed}")])
             .current_dir(&self.folder)
@@ -161,7 +161,7 @@ fn examples(lines: &[&str]) -> Vec<(String, String)> {
         };
         let mut typed = typed.to_owned();
         while typed.ends_with('\\') {
-            typed += &format!("\n{}", lines.next().expect("a line goes on"));
+            typed += &format!("\n{}", lines.next().expect("a continuation line"));
         }
         if let Some((_, end)) = typed.clone().split_once("<<") {
             let end = end.split_whitespace().next().expect("a word").trim_matches('\'');
@@ -177,15 +177,15 @@ fn examples(lines: &[&str]) -> Vec<(String, String)> {
     found
 }
 
-/// An output without what differs from run to run: numbers, and the blanks that go with their width.
+/// Strips the parts of an output that vary between runs: numbers and padding.
 fn shape(text: &str) -> String {
     text.chars().filter(|char| !char.is_ascii_digit() && !char.is_whitespace() && *char != '.').collect()
 }
 
 #[test]
-fn the_examples_of_the_manual_run_as_typed_and_show_what_is_said() {
+fn the_manual_examples_run_and_print_the_documented_output() {
     let (temp, mut ran) = (tempfile::tempdir().unwrap(), 0);
-    let place = Place::new(temp.path());
+    let place = Sandbox::new(temp.path());
     for (path, text) in pages() {
         for (_, lines) in blocks(&text).into_iter().filter(|(tag, _)| *tag == "console") {
             for (typed, shown) in examples(&lines) {
@@ -199,18 +199,18 @@ fn the_examples_of_the_manual_run_as_typed_and_show_what_is_said() {
     assert!(ran > 2, "only {ran} examples were found");
 }
 
-/// All of the section "Start" but what is built and what takes minutes: the drill has a test of its own.
+/// Runs the "Start" section, except for the build and the drill. The drill takes minutes and has its own test.
 #[test]
-fn the_main_job_of_the_readme_goes_as_typed() {
+fn the_readme_quick_start_works_as_written() {
     let temp = tempfile::tempdir().unwrap();
-    let mut place = Place::new(temp.path());
+    let mut place = Sandbox::new(temp.path());
     let readme = std::fs::read_to_string(project().join("README.md")).unwrap();
     let start = readme.split_once("\n## Start\n").expect("the section").1;
     let start = start.split_once("\n## ").expect("the next section").0;
     let third = place.endpoints.split(',').nth(2).expect("three nodes").to_owned();
     let (mut served, mut ended, mut ran) = (None, false, Vec::new());
     for line in blocks(start).into_iter().flat_map(|(_, lines)| lines) {
-        let typed = line.split(" #").next().expect("something").trim();
+        let typed = line.split(" #").next().expect("not empty").trim();
         if typed.is_empty() || ["cargo ", "alias ", "calamus drill "].iter().any(|other| typed.starts_with(other)) {
             continue;
         }
@@ -221,7 +221,7 @@ fn the_main_job_of_the_readme_goes_as_typed() {
             served = Some(node);
         } else {
             if typed.starts_with("cmp ") {
-                // "End `dev` with Ctrl-C": what it has not started itself ends apart.
+                // The README stops `dev` with Ctrl-C here. The manually started node is stopped separately.
                 let wait = ["cluster", "wait", "--ready", "--caught-up", "n1", "--endpoints", &place.endpoints];
                 assert!(run(&wait).status.success());
                 place.dev.end(Signal::INT);

@@ -14,7 +14,7 @@ use tonic_reflection::pb::v1alpha;
 
 use crate::common::{Node, Process, content, free_address, run, stderr, text, wait_for};
 
-/// Runs `calamus cluster ... --json` against this node; its exit code and its answer.
+/// Runs `calamus cluster ... --json` against this node. Returns the exit code and the output.
 fn cluster(node: &Node, arguments: &[&str]) -> (Option<i32>, Value) {
     let output = run(&[&["cluster"], arguments, &["--json", "--endpoints", &node.address]].concat());
     let text = String::from_utf8_lossy(&output.stdout);
@@ -29,7 +29,7 @@ fn done(node: &Node, arguments: &[&str]) -> Value {
     answer
 }
 
-/// What the status says of the members of a name.
+/// The status of all members with this name.
 fn called(node: &Node, name: &str) -> Vec<Value> {
     let status = done(node, &["status"]);
     status["nodes"].as_array().unwrap().iter().filter(|node| node["name"] == name).cloned().collect()
@@ -41,10 +41,10 @@ fn spawn_joiner(temp: &tempfile::TempDir, name: &str, host: &str, role: &[&str])
 }
 
 #[test]
-fn nodes_join_at_once_are_promoted_observe_and_are_replaced() {
+fn nodes_join_concurrently_change_roles_and_are_replaced() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    // All three at once: each is there before the one before it is a member.
+    // All three nodes join concurrently.
     let mut joined = [("n2", "learner"), ("n3", "learner"), ("n4", "observer")]
         .map(|(name, role)| spawn_joiner(&temp, name, &n1.address, &["--as", role]));
     joined.iter_mut().for_each(Node::ready);
@@ -58,7 +58,7 @@ fn nodes_join_at_once_are_promoted_observe_and_are_replaced() {
     let (code, answer) = cluster(&n1, &["wait", "--voter", "n2", "--for", "0"]);
     assert_eq!((code, &answer["met"]), (Some(4), &Value::from(false)), "{answer}");
 
-    // Asked of a node that does not lead: it is sent on.
+    // A node that is not the leader forwards the request.
     done(&n4, &["promote", "n2"]);
     done(&n1, &["promote", "n3"]);
     done(&n1, &["wait", "--voters", "3", "--voter", "n2", "--voter", "n3"]);
@@ -79,8 +79,7 @@ fn nodes_join_at_once_are_promoted_observe_and_are_replaced() {
     drop(n3);
 }
 
-/// A node that was removed is told what to do, also when it is started again; it does so, and is a member again under
-/// another raft id.
+/// A removed node logs how to rejoin, even after a restart. Following that advice makes it a member with a new raft id.
 #[test]
 fn a_node_that_was_removed_is_wiped_and_joins_again() {
     let temp = tempfile::tempdir().unwrap();
@@ -89,24 +88,24 @@ fn a_node_that_was_removed_is_wiped_and_joins_again() {
     done(&n1, &["wait", "--voter", "n2"]);
     let old = called(&n1, "n2")[0]["raft_id"].clone();
     n2.process.signal(Signal::STOP);
-    // A quorum of two is both of them.
+    // In a two-node cluster, a quorum needs both nodes.
     let (code, answer) = cluster(&n1, &["remove", "n2"]);
     assert_eq!(code, Some(1), "{answer}");
     n2.process.signal(Signal::CONT);
     wait_for("it is removed", || (cluster(&n1, &["remove", "n2"]).0 == Some(0)).then_some(()));
-    let told = |process: &Process| {
-        wait_for("n2 is told what to do", || {
+    let advice = |process: &Process| {
+        wait_for("n2 logs how to rejoin", || {
             let log = process.read_log();
             (log.contains("was removed or replaced") && log.contains("--join")).then_some(())
         });
     };
-    told(&n2.process);
+    advice(&n2.process);
     assert!(n2.process.end(Signal::TERM).success());
 
     let directory = temp.path().join("n2");
     let log = temp.path().join("again.log");
     let mut again = Process::serve(&directory, &[], &log);
-    told(&again);
+    advice(&again);
     let status = run(&["cluster", "status", "--json", "--endpoints", &n2.address]);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     let own = status["nodes"].as_array().unwrap().iter().find(|node| node["raft_id"] == old);
@@ -120,9 +119,9 @@ fn a_node_that_was_removed_is_wiped_and_joins_again() {
     assert!(nodes.len() == 1 && nodes[0]["raft_id"] != old, "{nodes:?}");
 }
 
-/// What `cluster recover` cannot take is named, and nothing is changed.
+/// `cluster recover` explains why it rejects its input, and changes nothing.
 #[test]
-fn a_recovery_of_what_is_no_stopped_node_of_one_cluster_is_refused() {
+fn recovery_accepts_only_stopped_nodes_of_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let [one, two, nowhere] = ["one", "two", "nowhere"].map(|name| temp.path().join(name));
     let refused = |arguments: &[&str]| {
@@ -145,21 +144,21 @@ fn a_recovery_of_what_is_no_stopped_node_of_one_cluster_is_refused() {
     let said = refused(&["--dir", text(&one), "--i-accept-loss", &wrong]);
     assert!(said.contains("nothing was done") && said.contains(&wrong), "{said}");
     let guided = run(&["cluster", "recover", "--dir", text(&one)]);
-    let told = String::from_utf8_lossy(&guided.stdout).into_owned();
-    assert_eq!(guided.status.code(), Some(4), "{told}");
+    let advice = String::from_utf8_lossy(&guided.stdout).into_owned();
+    assert_eq!(guided.status.code(), Some(4), "{advice}");
     for part in ["What may be missing", "--i-accept-loss", "Nothing was changed", "n1"] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(advice.contains(part), "{part}: {advice}");
     }
-    assert!(before == (content(&one), content(&two)), "looking has changed something");
+    assert!(before == (content(&one), content(&two)), "a rejected recovery or dry run changed files");
     assert_eq!(run(&["cluster", "recover"]).status.code(), Some(2), "without a directory");
 }
 
-/// A client may say which cluster it means: at an address that was given again, it changes nothing.
+/// A client can send a cluster id, so that it never changes another cluster that has reused the address.
 #[test]
 fn a_call_for_another_cluster_is_refused_and_older_tools_find_the_services() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let ours = done(&n1, &["status"])["cluster_id"].as_str().expect("a status has it").to_owned();
+    let ours = done(&n1, &["status"])["cluster_id"].as_str().expect("a cluster id").to_owned();
     let theirs = "0".repeat(32);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -175,15 +174,15 @@ fn a_call_for_another_cluster_is_refused_and_older_tools_find_the_services() {
         let txn = v1::TxnRequest { operations: vec![put], ..v1::TxnRequest::default() };
         let mut kv = KvClient::new(channel.clone());
         let refused = [
-            kv.txn(meant(txn.clone(), &theirs)).await.map(drop),
-            kv.scan(meant(v1::ScanRequest::default(), &theirs)).await.map(drop),
-            WatchClient::new(channel.clone()).watch(meant(v1::WatchRequest::default(), &theirs)).await.map(drop),
+            kv.txn(for_cluster(txn.clone(), &theirs)).await.map(drop),
+            kv.scan(for_cluster(v1::ScanRequest::default(), &theirs)).await.map(drop),
+            WatchClient::new(channel.clone()).watch(for_cluster(v1::WatchRequest::default(), &theirs)).await.map(drop),
             BackupClient::new(channel.clone())
-                .status(meant(v1::BackupStatusRequest::default(), &theirs))
+                .status(for_cluster(v1::BackupStatusRequest::default(), &theirs))
                 .await
                 .map(drop),
             ClusterClient::new(channel.clone())
-                .freeze(meant(v1::FreezeRequest { frozen: true }, &theirs))
+                .freeze(for_cluster(v1::FreezeRequest { frozen: true }, &theirs))
                 .await
                 .map(drop),
         ];
@@ -194,7 +193,7 @@ fn a_call_for_another_cluster_is_refused_and_older_tools_find_the_services() {
             let detail = v1::ErrorDetail::decode(detail).unwrap();
             assert_eq!((detail.outcome, detail.reason.as_str()), (0, "other_cluster"));
         }
-        let committed = kv.txn(meant(txn, &ours)).await.expect("it is for this one").into_inner();
+        let committed = kv.txn(for_cluster(txn, &ours)).await.expect("it is for this one").into_inner();
         assert_eq!(committed.txn_id, 1, "nothing was committed before");
 
         let list = v1alpha::ServerReflectionRequest {
@@ -208,7 +207,7 @@ fn a_call_for_another_cluster_is_refused_and_older_tools_find_the_services() {
     });
 }
 
-fn meant<T>(message: T, cluster: &str) -> Request<T> {
+fn for_cluster<T>(message: T, cluster: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(CLUSTER_METADATA, cluster.parse().expect("ASCII"));
     request

@@ -1,11 +1,11 @@
-//! What commands say beside their answer: what they wait for, and what would otherwise go unnoticed.
+//! Notices that commands print in addition to their result: reasons for waiting, and warnings.
 
 use rustix::process::Signal;
 
 use crate::common::{Node, Process, run, stderr, wait_for};
 
 #[test]
-fn commands_that_wait_say_for_what() {
+fn waiting_commands_report_the_reason() {
     let temp = tempfile::tempdir().unwrap();
     let first = Node::bootstrap(&temp.path().join("n1"), "n1");
     let mut second = Node::join(&temp.path().join("n2"), "n2", &first.address);
@@ -29,7 +29,7 @@ fn endpoints_of_two_clusters_are_refused() {
     let temp = tempfile::tempdir().unwrap();
     let nodes = ["a", "b"].map(|name| Node::bootstrap(&temp.path().join(name), name));
     let both = format!("{},{}", nodes[0].address, nodes[1].address);
-    // A node that answers late is not waited for.
+    // Retry, because the command does not wait for a slow node.
     let refused = wait_for("both answer in time", || {
         Some(run(&["trees", "--endpoints", &both])).filter(|output| !output.status.success())
     });
@@ -38,7 +38,7 @@ fn endpoints_of_two_clusters_are_refused() {
 }
 
 #[test]
-fn shared_keys_are_named_by_a_load_that_stops_and_by_the_one_that_continues() {
+fn interrupted_and_resumed_loads_both_report_duplicate_keys() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let [file, position] = ["in", "position"].map(|name| temp.path().join(name).display().to_string());

@@ -1,8 +1,7 @@
-//! An S3-compatible service of the test's own: a real server over HTTP on loopback, which keeps its objects in a temporary
-//! folder, behind a proxy that lets some of the requests go wrong.
+//! An S3-compatible HTTP server on loopback that stores objects in a temporary directory. A proxy injects faults.
 //!
-//! A request goes wrong in one of the ways of [`Wrong`]: before it has done anything, or after it has and only the answer is
-//! lost. Which ones do is drawn from a seed, so that a failure can be had again.
+//! An [`S3Fault`] occurs either before or after the request is executed. Faults are drawn from a seed, so failures are
+//! reproducible.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,41 +21,41 @@ use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The bucket that there is.
+/// The only bucket.
 pub const BUCKET: &str = "cold";
-/// Who may use it.
+/// The access key id.
 pub const KEY: &str = "AKTEST";
 /// The secret of [`KEY`].
 pub const SECRET: &str = "a-secret-of-tests";
 
-/// How a request goes wrong.
+/// A fault injected into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wrong {
-    /// It is refused with 500, and has done nothing.
+pub enum S3Fault {
+    /// Responds with 500 without executing the request.
     Refused,
-    /// It is done, and the answer is 500.
+    /// Executes the request, then responds with 500.
     AnsweredWithError,
-    /// The connection is cut before it is done.
+    /// Drops the connection without executing the request.
     CutBefore,
-    /// It is done, and the connection is cut before the answer.
+    /// Executes the request, then drops the connection without responding.
     CutAfter,
-    /// It is done, and the connection is cut in the middle of the answer.
+    /// Executes the request, then drops the connection in the middle of the response.
     CutWithin,
 }
 
-const WAYS: [Wrong; 5] =
-    [Wrong::Refused, Wrong::AnsweredWithError, Wrong::CutBefore, Wrong::CutAfter, Wrong::CutWithin];
+const FAULTS: [S3Fault; 5] =
+    [S3Fault::Refused, S3Fault::AnsweredWithError, S3Fault::CutBefore, S3Fault::CutAfter, S3Fault::CutWithin];
 
-/// What goes wrong, in percent of the requests, and what went wrong so far.
+/// Injects faults into a percentage of requests, and records them.
 struct Proxy {
     service: S3Service,
     percent: AtomicU64,
     chance: parking_lot::Mutex<StdRng>,
     requests: AtomicU64,
-    wrong: parking_lot::Mutex<Vec<Wrong>>,
+    wrong: parking_lot::Mutex<Vec<S3Fault>>,
 }
 
-/// The server; ends when it is dropped.
+/// A running server. It stops when dropped.
 pub struct S3Server {
     runtime: Option<tokio::runtime::Runtime>,
     address: SocketAddr,
@@ -65,7 +64,7 @@ pub struct S3Server {
 }
 
 impl S3Server {
-    /// Starts one, on a free port, in which nothing goes wrong yet.
+    /// Starts a server on a free port, with fault injection off.
     pub fn start(seed: u64) -> S3Server {
         let objects = tempfile::tempdir().expect("a temporary folder");
         std::fs::create_dir(objects.path().join(BUCKET)).expect("a bucket is a folder");
@@ -86,22 +85,22 @@ impl S3Server {
         S3Server { runtime: Some(runtime), address, proxy, _objects: objects }
     }
 
-    /// Lets so many percent of the requests go wrong from now on.
+    /// Sets the percentage of requests that fail.
     pub fn go_wrong(&self, percent: u64) {
         self.proxy.percent.store(percent, Ordering::Relaxed);
     }
 
-    /// The requests so far, and those that went wrong.
-    pub fn counts(&self) -> (u64, Vec<Wrong>) {
+    /// Returns the number of requests and the faults injected so far.
+    pub fn counts(&self) -> (u64, Vec<S3Fault>) {
         (self.proxy.requests.load(Ordering::Relaxed), self.proxy.wrong.lock().clone())
     }
 
-    /// Where it is.
+    /// The server's URL.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// How a process is told of it.
+    /// Environment variables that point a child process at this server.
     pub fn environment(&self) -> Vec<(&'static str, String)> {
         vec![
             ("AWS_ENDPOINT_URL", self.endpoint()),
@@ -112,7 +111,7 @@ impl S3Server {
         ]
     }
 
-    /// The same for a store of this process.
+    /// A client configuration for this server.
     pub fn builder(&self) -> AmazonS3Builder {
         AmazonS3Builder::new()
             .with_endpoint(self.endpoint())
@@ -122,7 +121,7 @@ impl S3Server {
             .with_secret_access_key(SECRET)
     }
 
-    /// The folder in which the objects are.
+    /// The directory that stores the objects.
     pub fn objects(&self) -> &Path {
         self._objects.path()
     }
@@ -147,56 +146,56 @@ async fn serve(socket: TcpStream, proxy: Arc<Proxy>) {
         let proxy = proxy.clone();
         async move { proxy.pass(request).await }
     });
-    // An error is a connection that was cut, by us or by the client.
+    // An error only means that the proxy or the client dropped the connection.
     let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(socket), service).await;
 }
 
 impl Proxy {
-    /// Passes a request on, or lets it go wrong. An error cuts the connection.
+    /// Forwards a request or injects a fault. Returning an error drops the connection.
     async fn pass(&self, request: Request<Incoming>) -> Result<Response<Answer>, std::io::Error> {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        // As a service without DeleteObjects.
+        // Simulate a service that does not support DeleteObjects.
         if request.uri().query().is_some_and(|query| query.starts_with("delete")) {
             let answer = Response::builder().status(StatusCode::NOT_IMPLEMENTED).body(whole(Bytes::new()));
-            return Ok(answer.expect("a status alone"));
+            return Ok(answer.expect("a valid response"));
         }
         let wrong = self.draw();
         match wrong {
-            Some(Wrong::Refused) => return Ok(broken()),
-            Some(Wrong::CutBefore) => return Err(cut()),
+            Some(S3Fault::Refused) => return Ok(broken()),
+            Some(S3Fault::CutBefore) => return Err(cut()),
             _ => {}
         }
         let answer = self.service.call(request.map(s3s::Body::from)).await.map_err(std::io::Error::other)?;
         let (parts, body) = answer.into_parts();
         let bytes = body.collect().await.map_err(std::io::Error::other)?.to_bytes();
         match wrong {
-            Some(Wrong::AnsweredWithError) => Ok(broken()),
-            Some(Wrong::CutAfter) => Err(cut()),
-            Some(Wrong::CutWithin) if bytes.len() > 1 => Ok(Response::from_parts(parts, half_of(bytes))),
-            Some(Wrong::CutWithin) => Err(cut()),
+            Some(S3Fault::AnsweredWithError) => Ok(broken()),
+            Some(S3Fault::CutAfter) => Err(cut()),
+            Some(S3Fault::CutWithin) if bytes.len() > 1 => Ok(Response::from_parts(parts, half_of(bytes))),
+            Some(S3Fault::CutWithin) => Err(cut()),
             _ => Ok(Response::from_parts(parts, whole(bytes))),
         }
     }
 
-    fn draw(&self) -> Option<Wrong> {
+    fn draw(&self) -> Option<S3Fault> {
         let mut chance = self.chance.lock();
         if chance.random_range(0..100) >= self.percent.load(Ordering::Relaxed) {
             return None;
         }
-        let wrong = WAYS[chance.random_range(0..WAYS.len())];
+        let wrong = FAULTS[chance.random_range(0..FAULTS.len())];
         self.wrong.lock().push(wrong);
         Some(wrong)
     }
 }
 
-/// What a body is that may break.
+/// A response body that can fail midway.
 type Answer = BoxBody<Bytes, std::io::Error>;
 
 fn whole(bytes: Bytes) -> Answer {
     Full::new(bytes).map_err(|never| match never {}).boxed()
 }
 
-/// Half of a body, and then the connection is cut. The length of all of it stands in the answer's head.
+/// Sends half of a body, then drops the connection. The response header still declares the full length.
 fn half_of(bytes: Bytes) -> Answer {
     let half = Ok(Frame::data(bytes.slice(..bytes.len() / 2)));
     BodyExt::boxed(StreamBody::new(futures::stream::iter([half, Err(cut())])))
@@ -204,7 +203,7 @@ fn half_of(bytes: Bytes) -> Answer {
 
 fn broken() -> Response<Answer> {
     let answer = Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(whole(Bytes::new()));
-    answer.expect("a status alone")
+    answer.expect("a valid response")
 }
 
 fn cut() -> std::io::Error {

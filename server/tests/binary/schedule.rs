@@ -1,5 +1,4 @@
-//! Backups by schedule, by real processes: one node makes them, a follower where there is one, and another when it is gone, also
-//! when it goes in the midst of one.
+//! Scheduled backups. One node runs them, preferably a follower. Another node takes over if it dies, even mid-backup.
 
 #[cfg(target_os = "linux")]
 mod clocks;
@@ -13,10 +12,10 @@ use serde_json::Value;
 
 use crate::common::{BackupBed, LIMIT, Node, run, run_json, run_ok, stderr, text, voters, wait_for};
 
-/// Between two questions that take a process each.
-const LOOK: Duration = Duration::from_millis(200);
+/// The polling interval. Each poll starts a process.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks for longer than [`wait_for`]: a claim that is abandoned is waited for, and then a backup that is made slowly.
+/// Like [`wait_for`], with enough time for an abandoned claim to expire or a throttled backup to finish.
 fn wait_for_a_turn<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + 4 * LIMIT;
     loop {
@@ -24,7 +23,7 @@ fn wait_for_a_turn<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(Instant::now() < until, "waited too long: {what}");
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -47,7 +46,7 @@ impl BackupBed {
         run_json(&["backup", "list", "--at", &self.place]).expect("a place can be listed at any moment")
     }
 
-    /// Whether a part of a backup is being written: some of it is there, and not all.
+    /// Whether a backup part is partially written.
     fn part_is_under_way(&self) -> bool {
         let Ok(backups) = std::fs::read_dir(self.dir("backups")) else { return false };
         let parts =
@@ -59,7 +58,7 @@ impl BackupBed {
         })
     }
 
-    /// The txn id up to which everything is in the newest chain, once that is sound and has at least this one.
+    /// Waits until the newest backup chain includes `txn`.
     fn archived(&self, txn: u64) {
         wait_for("it is archived", || {
             let listed = run_json(&["backup", "list", "--at", &self.place])?;
@@ -70,52 +69,52 @@ impl BackupBed {
 }
 
 fn applied(node: &Node) -> u64 {
-    let status = status(node).expect("it answers");
+    let status = status(node).expect("the node responds");
     status["nodes"].as_array().unwrap().iter().map(|node| node["applied_txn"].as_u64().unwrap_or(0)).max().unwrap()
 }
 
 #[test]
-fn a_lone_node_makes_its_own_and_says_so() {
+fn a_single_node_runs_and_reports_its_own_backups() {
     let bed = BackupBed::new("incremental_every = \"1s\"\n");
     let node = bed.node("n1", &["--bootstrap"]);
     node.put("a", "v");
     bed.archived(applied(&node));
     node.put("b", "v");
     bed.archived(applied(&node));
-    let told = wait_for("it is noted", || status(&node).filter(|told| told["backups"][0]["made_by"] == "n1"));
-    assert!(told["backups"][0]["age_seconds"].as_u64().is_some_and(|age| age < 60), "{told}");
-    assert!(told["backups"][0]["last_full_at"].is_u64() && told["backups"][0]["error"].is_null(), "{told}");
+    let report = wait_for("it is noted", || status(&node).filter(|report| report["backups"][0]["made_by"] == "n1"));
+    assert!(report["backups"][0]["age_seconds"].as_u64().is_some_and(|age| age < 60), "{report}");
+    assert!(report["backups"][0]["last_full_at"].is_u64() && report["backups"][0]["error"].is_null(), "{report}");
     let words = run(&["cluster", "status", "--endpoints", &node.address]);
     assert!(String::from_utf8_lossy(&words.stdout).contains("backups to near: the newest"), "{words:?}");
     let refused = run(&["put", "$backup", "near", "x", "--endpoints", &node.address]);
-    assert!(stderr(&refused).contains("system"), "what is agreed is not the clients': {}", stderr(&refused));
+    assert!(stderr(&refused).contains("system"), "clients must not write the schedule state: {}", stderr(&refused));
     run_ok(&["backup", "verify", "--at", &bed.place]);
 }
 
 #[test]
-fn a_follower_makes_them_and_another_node_when_that_is_gone() {
+fn a_follower_runs_backups_and_another_takes_over_when_it_dies() {
     let bed = BackupBed::new("full_every = \"1h\"\nincremental_every = \"1s\"\n");
     let mut nodes = bed.three();
-    // Who led alone may have made the first ones; from now on it leaves them to the others.
+    // The leader may have run the first backups while it was alone. It now leaves them to the followers.
     let made_by = |nodes: &[Node], not: &[&str]| -> String {
-        // A node that is killed while it makes one is waited for: a minute.
+        // If a node is killed during a backup, its claim takes a minute to expire.
         let until = Instant::now() + 3 * LIMIT;
         for number in 0.. {
             nodes[0].put(&format!("k{number}"), "v");
-            let told = status(&nodes[0]).unwrap_or_default();
-            let made_by = told["backups"][0]["made_by"].as_str().unwrap_or_default().to_owned();
-            if made_by != told["leader"].as_str().unwrap_or(&made_by) && !not.contains(&made_by.as_str()) {
+            let report = status(&nodes[0]).unwrap_or_default();
+            let made_by = report["backups"][0]["made_by"].as_str().unwrap_or_default().to_owned();
+            if made_by != report["leader"].as_str().unwrap_or(&made_by) && !not.contains(&made_by.as_str()) {
                 return made_by;
             }
-            assert!(Instant::now() < until, "no other node makes them: {told}");
+            assert!(Instant::now() < until, "no other node took over the backups: {report}");
         }
-        unreachable!("it ends by the limit")
+        unreachable!("the loop returns or times out")
     };
     let maker = made_by(&nodes, &[]);
     let place = ["n1", "n2", "n3"].iter().position(|name| *name == maker).expect("a member");
     let mut gone = nodes.remove(place);
     gone.process.end(Signal::KILL);
-    // The other follower, whoever leads now.
+    // The remaining follower takes over, regardless of which node leads.
     let next = made_by(&nodes, &[&maker]);
     assert_ne!(next, maker);
     nodes[0].put("last", "v");
@@ -123,17 +122,17 @@ fn a_follower_makes_them_and_another_node_when_that_is_gone() {
     run_ok(&["backup", "verify", "--at", &bed.place, "--deep"]);
 }
 
-/// The documents of the test below: with the bound of its schedule a backup of them takes this many seconds.
+/// The size of the data in the next test. At its rate limit, a backup takes one second per MiB.
 const MIB: usize = 16;
 
-/// The node that makes the backup is killed while a part of it is half written. Nobody can tell, so its claim has to run out;
-/// then another node makes one. What the dead one left is in nobody's way, and is never listed as a backup.
+/// Kills a node while it writes a backup part. The other nodes cannot detect that, so they wait for its claim to
+/// expire. The partial files must not block the next backup or be listed as a backup.
 #[test]
-fn another_node_makes_the_backup_whose_maker_was_killed_in_the_midst_of_it() {
+fn another_node_takes_over_when_a_node_is_killed_during_a_backup() {
     let bed = BackupBed::new("");
     let nodes = bed.three();
     let documents = bed.dir("documents.jsonl");
-    // Letters by chance: what can be made short fits into what is not written yet when the maker is killed.
+    // Use random letters, because compressible data would still fit in the write buffer at the time of the kill.
     let mut random = StdRng::seed_from_u64(7);
     let mut letters = || (0..256 << 10).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect::<String>();
     let line = |number: usize| format!("{{\"id\":{number},\"letters\":\"{}\"}}\n", letters());
@@ -142,7 +141,7 @@ fn another_node_makes_the_backup_whose_maker_was_killed_in_the_midst_of_it() {
     assert_eq!(loaded.status.code(), Some(0), "{}", stderr(&loaded));
     let txn = applied(&nodes[0]);
 
-    // Only now there is a schedule, so the first backup is one of all documents.
+    // Enable the schedule only now, so that the first backup includes all documents.
     for mut node in nodes {
         node.process.stop(Signal::TERM);
     }
@@ -151,34 +150,34 @@ fn another_node_makes_the_backup_whose_maker_was_killed_in_the_midst_of_it() {
     let mut nodes = ["n1", "n2", "n3"].map(|name| Node::spawn(&bed.dir(name), &config)).map(Some);
     nodes.iter_mut().flatten().for_each(Node::ready);
     wait_for("a part is half written", || bed.part_is_under_way().then_some(()));
-    let told = wait_for("it is told who makes it", || {
-        status(nodes[0].as_ref()?).filter(|told| told["backups"][0]["running_on"].is_string())
+    let report = wait_for("the status names the node that runs the backup", || {
+        status(nodes[0].as_ref()?).filter(|report| report["backups"][0]["running_on"].is_string())
     });
-    let maker = told["backups"][0]["running_on"].as_str().expect("asked").to_owned();
+    let maker = report["backups"][0]["running_on"].as_str().expect("checked above").to_owned();
     let place = ["n1", "n2", "n3"].iter().position(|name| *name == maker).expect("a member");
-    nodes[place].take().expect("it runs").process.end(Signal::KILL);
+    nodes[place].take().expect("the process runs").process.end(Signal::KILL);
     let killed = Instant::now();
-    assert!(bed.part_is_under_way(), "it was killed in the midst of it");
-    assert_eq!(bed.listed()["chains"], Value::Array(Vec::new()), "half a backup is none");
+    assert!(bed.part_is_under_way(), "the node must be killed mid-backup");
+    assert_eq!(bed.listed()["chains"], Value::Array(Vec::new()), "a partial backup must not be listed");
 
     let asked = nodes.iter().flatten().next().expect("two are left");
-    let told = wait_for_a_turn("another node makes it", || {
-        assert_eq!(bed.listed()["chains"], Value::Array(Vec::new()), "half a backup is none");
-        let told = status(asked)?;
-        assert!(told["backups"][0]["last_success_at"].is_null(), "nobody has made one: {told}");
-        told["backups"][0]["running_on"].as_str().is_some_and(|name| name != maker).then_some(told)
+    let report = wait_for_a_turn("another node takes over", || {
+        assert_eq!(bed.listed()["chains"], Value::Array(Vec::new()), "a partial backup must not be listed");
+        let report = status(asked)?;
+        assert!(report["backups"][0]["last_success_at"].is_null(), "no backup has finished yet: {report}");
+        report["backups"][0]["running_on"].as_str().is_some_and(|name| name != maker).then_some(report)
     });
-    // A maker that lives and cannot renew its claim stops within 30 s: nobody may be sooner than that.
-    assert!(killed.elapsed() > Duration::from_secs(30), "after {:?}: {told}", killed.elapsed());
-    let next = told["backups"][0]["running_on"].as_str().expect("asked").to_owned();
+    // A live node that cannot renew its claim stops within 30 s, so no node may take over sooner.
+    assert!(killed.elapsed() > Duration::from_secs(30), "after {:?}: {report}", killed.elapsed());
+    let next = report["backups"][0]["running_on"].as_str().expect("checked above").to_owned();
 
-    let told = wait_for_a_turn("it is made", || {
-        let told = status(asked)?;
-        assert!(told["backups"][0]["error"].is_null(), "{told}");
-        told["backups"][0]["last_success_at"].is_u64().then_some(told)
+    let report = wait_for_a_turn("the backup finishes", || {
+        let report = status(asked)?;
+        assert!(report["backups"][0]["error"].is_null(), "{report}");
+        report["backups"][0]["last_success_at"].is_u64().then_some(report)
     });
-    assert_eq!(told["backups"][0]["made_by"], next.as_str(), "{told}");
-    assert!(told["backups"][0]["running_on"].is_null() && told["backups"][0]["age_seconds"].is_u64(), "{told}");
+    assert_eq!(report["backups"][0]["made_by"], next.as_str(), "{report}");
+    assert!(report["backups"][0]["running_on"].is_null() && report["backups"][0]["age_seconds"].is_u64(), "{report}");
     let listed = bed.listed();
     let chain = listed["chains"][0].as_array().expect("one chain");
     assert!(listed["chains"].as_array().map(Vec::len) == Some(1) && chain.len() == 1, "{listed}");
@@ -188,12 +187,12 @@ fn another_node_makes_the_backup_whose_maker_was_killed_in_the_midst_of_it() {
 }
 
 #[test]
-fn what_fails_is_said_in_the_status() {
+fn the_status_reports_a_failed_backup() {
     let bed = BackupBed::new("full_every = \"1h\"\n");
     std::fs::write(bed.dir("backups"), "a file where a directory should be").unwrap();
     let node = bed.node("n1", &["--bootstrap"]);
-    let told = wait_for("it failed", || status(&node).filter(|told| told["backups"][0]["error"].is_string()));
-    assert!(told["backups"][0]["last_success_at"].is_null(), "{told}");
+    let report = wait_for("it failed", || status(&node).filter(|report| report["backups"][0]["error"].is_string()));
+    assert!(report["backups"][0]["last_success_at"].is_null(), "{report}");
     let words = run(&["cluster", "status", "--endpoints", &node.address]);
     assert!(String::from_utf8_lossy(&words.stdout).contains("the last attempt failed"), "{words:?}");
 }

@@ -1,4 +1,4 @@
-//! What a joining node is filled from, as its operator says.
+//! `--seed-from`: the operator chooses the seeding source of a joining node.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -6,10 +6,10 @@ use serde_json::Value;
 use crate::common::{BackupBed, Node, members, run, run_ok, stderr, text, wait_for};
 use crate::s3::S3Server;
 
-/// Little journal, so that a node that joins has to be filled.
+/// Retains so little journal that a joining node must be seeded.
 const FLAGS: [&str; 6] = ["--checkpoint-mib", "1", "--retention-mib", "0", "--reserve-mib", "8"];
 
-/// A cluster of one, with backups in a target that is called `near`, and with commits behind them.
+/// A single-node cluster with backups in the target `near`, and a commit after the last backup.
 struct Bed {
     home: BackupBed,
     first: Option<Node>,
@@ -45,19 +45,19 @@ impl Bed {
         run_ok(&["put", "t", &format!("key{number}"), &value, "--endpoints", self.address()]);
     }
 
-    /// A node that listens; it may not be ready yet.
+    /// Starts a node and waits until it listens. It may not be ready yet.
     fn start(&self, name: &str, more: &[&str]) -> Node {
         self.home.spawn(name, &[&FLAGS, more].concat())
     }
 
-    /// What the cluster says of a node.
+    /// A node's status as reported by the cluster.
     fn status(&self, name: &str) -> Option<Value> {
         members(self.address())?.into_iter().find(|node| node["name"] == name && node["unreachable"] == false)
     }
 
-    /// Waits until a node votes, and has applied what the first one has. Returns what it says.
+    /// Waits until a node is a voter and has caught up with n1. Returns its status.
     fn is_member(&self, name: &str) -> Value {
-        wait_for(&format!("{name} is a voter with all that there is"), || {
+        wait_for(&format!("{name} is a voter and has caught up"), || {
             let (first, found) = (self.status("n1")?, self.status(name)?);
             let same = found["digest"] == first["digest"] && found["applied"] == first["applied"];
             (found["voter"] == true && same).then_some(found)
@@ -65,44 +65,44 @@ impl Bed {
     }
 }
 
-/// Fills a node from the backups of `bed`, and compares it with the first one.
-fn is_filled_from_backups(bed: &Bed, wish: &str) {
-    let mut node = bed.start("n2", &["--join", bed.address(), "--seed-from", wish]);
+/// Seeds a node from the backups of `bed`, and compares it with n1.
+fn is_filled_from_backups(bed: &Bed, source: &str) {
+    let mut node = bed.start("n2", &["--join", bed.address(), "--seed-from", source]);
     node.ready();
     let found = bed.is_member("n2");
     assert_eq!(found["seedings_begun"], 0, "pages came from a node: {found}");
     assert!(found["seedings_resumed"].as_u64() > Some(0) && found["generation"].as_u64() > Some(1), "{found}");
-    assert!(!bed.home.dir("n2/seed-from").exists(), "the wish was fulfilled");
+    assert!(!bed.home.dir("n2/seed-from").exists(), "the preferred source is cleared after seeding");
     let scan = |address: &str| run_ok(&["scan", "t", "--endpoints", address]);
     assert_eq!(scan(&node.address), scan(bed.address()));
 }
 
 #[test]
-fn a_node_is_filled_from_a_backup_target_of_its_configuration() {
+fn a_node_is_seeded_from_a_configured_backup_target() {
     is_filled_from_backups(&Bed::in_a_directory(), "backup:near");
 }
 
 #[test]
-fn a_node_is_filled_from_a_place_with_backups() {
+fn a_node_is_seeded_from_a_backup_directory() {
     let bed = Bed::in_a_directory();
     let place = format!("backup:{}", text(&bed.home.dir("backups")));
     is_filled_from_backups(&bed, &place);
 }
 
-/// One answer in ten of the bucket fails, or is cut.
+/// One in ten requests to the bucket fails.
 #[test]
-fn a_node_is_filled_from_a_bucket() {
+fn a_node_is_seeded_from_a_bucket() {
     let server = S3Server::start(11);
     let bed = Bed::new(BackupBed::in_bucket(&server, "calamus"));
     server.go_wrong(10);
     is_filled_from_backups(&bed, "backup:near");
 }
 
-/// Where the wish cannot be met, the node is filled all the same.
+/// If the preferred source is unavailable, the node is seeded from a peer.
 #[test]
-fn backups_that_are_not_there_are_passed_over() {
+fn missing_backups_are_skipped() {
     let bed = Bed::in_a_directory();
-    std::fs::remove_dir_all(bed.home.dir("backups")).expect("it was made");
+    std::fs::remove_dir_all(bed.home.dir("backups")).expect("the directory exists");
     let mut node = bed.start("n2", &["--join", bed.address(), "--seed-from", "backup:near"]);
     node.ready();
     let found = bed.is_member("n2");
@@ -110,45 +110,46 @@ fn backups_that_are_not_there_are_passed_over() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused_and_changes_nothing() {
+fn an_invalid_source_is_rejected_and_changes_nothing() {
     let bed = Bed::in_a_directory();
     let dir = bed.home.dir("n9");
-    for (wish, why) in [("follower", "`leader`"), ("node:a b", "node name"), ("backup:gs://x/y", "`gs`")] {
-        let output = run(&["serve", "--dir", text(&dir), "--join", bed.address(), "--seed-from", wish]);
-        assert!(!output.status.success() && stderr(&output).contains(why), "{wish}: {}", stderr(&output));
-        assert!(!dir.exists(), "{wish}");
+    for (source, why) in [("follower", "`leader`"), ("node:a b", "node name"), ("backup:gs://x/y", "`gs`")] {
+        let output = run(&["serve", "--dir", text(&dir), "--join", bed.address(), "--seed-from", source]);
+        assert!(!output.status.success() && stderr(&output).contains(why), "{source}: {}", stderr(&output));
+        assert!(!dir.exists(), "{source}");
     }
     let mut node = bed.start("n2", &["--join", bed.address()]);
     node.ready();
     bed.is_member("n2");
-    let wished = bed.home.dir("n2/seed-from");
-    let add = |wish: &str| run(&["cluster", "add", &node.address, "--seed-from", wish, "--endpoints", bed.address()]);
-    for (wish, why) in [("backup:far", "near"), ("backup:/etc", "serve --seed-from")] {
-        let output = add(wish);
-        assert!(!output.status.success() && stderr(&output).contains(why), "{wish}: {}", stderr(&output));
-        assert!(!wished.exists(), "{wish}");
+    let source_file = bed.home.dir("n2/seed-from");
+    let add =
+        |source: &str| run(&["cluster", "add", &node.address, "--seed-from", source, "--endpoints", bed.address()]);
+    for (source, why) in [("backup:far", "near"), ("backup:/etc", "serve --seed-from")] {
+        let output = add(source);
+        assert!(!output.status.success() && stderr(&output).contains(why), "{source}: {}", stderr(&output));
+        assert!(!source_file.exists(), "{source}");
     }
-    // A wish for the next time is kept; the last one counts.
-    for wish in ["backup:near", "node:n1", "leader"] {
-        let output = add(wish);
-        assert!(output.status.success(), "{wish}: {}", stderr(&output));
-        assert_eq!(std::fs::read_to_string(&wished).expect("it is noted").trim(), wish);
+    // The node stores the most recent preference for its next seeding.
+    for source in ["backup:near", "node:n1", "leader"] {
+        let output = add(source);
+        assert!(output.status.success(), "{source}: {}", stderr(&output));
+        assert_eq!(std::fs::read_to_string(&source_file).expect("the source is stored").trim(), source);
     }
-    assert!(add("any").status.success() && !wished.exists());
-    // One of another time, which the configuration does not know any more, keeps nobody from starting.
+    assert!(add("any").status.success() && !source_file.exists());
+    // A stored source that is no longer configured does not prevent a start.
     node.process.stop(Signal::TERM);
-    std::fs::write(&wished, "backup:gone\n").expect("it may be written");
+    std::fs::write(&source_file, "backup:gone\n").expect("it may be written");
     bed.start("n2", &[]).ready();
 }
 
 #[test]
-fn a_node_that_is_being_filled_leads_its_clients_to_the_others() {
+fn a_node_redirects_clients_while_it_is_being_seeded() {
     let mut bed = Bed::in_a_directory();
     bed.first = None;
     bed.first.insert(bed.start("n1", &["--seed-mib-s", "1"])).ready();
     (42..100).for_each(|number| bed.put(number));
     let node = bed.start("n2", &["--join", bed.address()]);
-    wait_for("it names the other node while it is filled", || {
+    wait_for("n2 lists n1 during seeding", || {
         let all: Value =
             serde_json::from_str(&run_ok(&["cluster", "status", "--json", "--endpoints", &node.address])).ok()?;
         (all["nodes"][0]["name"] == "n1" && all["nodes"][1]["seeding"].is_object()).then_some(())

@@ -1,4 +1,4 @@
-//! `Backup.Stream` of a real node: its pages are the data file's, its frames the journal's.
+//! `Backup.Stream` on a real node: the pages must match the data file, and the frames must match the journal.
 
 use std::collections::BTreeMap;
 
@@ -16,29 +16,29 @@ use tonic::{Code, Streaming};
 use crate::common::{LIMIT, Node};
 
 async fn client(node: &Node) -> BackupClient<Channel> {
-    let client = BackupClient::connect(format!("http://{}", node.address)).await.expect("the node takes connections");
+    let client = BackupClient::connect(format!("http://{}", node.address)).await.expect("the node accepts connections");
     client.max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// A frame as it came, checked.
+/// Parses and verifies a received frame.
 fn frame(bytes: &Bytes) -> Frame {
     let header = FrameHeader::parse(bytes).expect("a frame's header");
     let rest = bytes.slice(bytes.len() - header.payload_bytes()..);
     header.with_payload(rest).expect("a frame's payload")
 }
 
-/// What a stream brought.
+/// The contents of a stream.
 #[derive(Default)]
-struct Got {
+struct Received {
     pages: BTreeMap<u64, Bytes>,
     frames: Vec<Frame>,
     first_index: u64,
     end: Option<BackupStreamEnd>,
 }
 
-async fn all<S>(mut stream: Streaming<S>, chunk_of: impl Fn(S) -> Option<Chunk>) -> Got {
-    let mut got = Got::default();
-    while let Some(message) = stream.message().await.expect("the stream goes on") {
+async fn all<S>(mut stream: Streaming<S>, chunk_of: impl Fn(S) -> Option<Chunk>) -> Received {
+    let mut got = Received::default();
+    while let Some(message) = stream.message().await.expect("the stream does not fail") {
         match chunk_of(message).expect("a chunk has a kind") {
             Chunk::Begin(begin) => got.first_index = begin.first_index,
             Chunk::Pages(pages) => {
@@ -63,7 +63,7 @@ fn is_a_chain(frames: &[Frame]) -> bool {
 }
 
 #[tokio::test]
-async fn pages_are_those_of_the_data_file_and_frames_those_of_the_journal() {
+async fn streamed_pages_and_frames_match_the_files() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
@@ -77,7 +77,7 @@ async fn pages_are_those_of_the_data_file_and_frames_those_of_the_journal() {
     let (last, end) = (whole.frames.last().unwrap(), whole.end.unwrap());
     assert_eq!(end.last.map(|at| at.index), Some(last.log_id().index.0));
     assert_eq!(end.chain, format!("{:016x}", last.chain()));
-    // An end in order makes a checkpoint: the data file has all of it then, and what follows changes no page.
+    // A clean shutdown checkpoints all writes to the data file. Later frames change no page.
     node.process.stop(Signal::TERM);
     let mut node = Node::start(&dir, &[]);
     let stream = client(&node).await.stream(BackupStreamRequest::default()).await.unwrap().into_inner();
@@ -95,7 +95,7 @@ async fn pages_are_those_of_the_data_file_and_frames_those_of_the_journal() {
 }
 
 #[tokio::test]
-async fn frames_to_come_are_followed_and_what_makes_no_sense_is_refused() {
+async fn follow_streams_new_frames_and_requires_a_start_index() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let mut client = client(&node).await;
@@ -105,8 +105,8 @@ async fn frames_to_come_are_followed_and_what_makes_no_sense_is_refused() {
     let limit = tokio::time::Instant::now() + LIMIT;
     let mut found = false;
     while !found {
-        let message = tokio::time::timeout_at(limit, stream.message()).await.expect("it comes in time");
-        if let Some(Chunk::Frames(frames)) = message.unwrap().expect("without an end").chunk {
+        let message = tokio::time::timeout_at(limit, stream.message()).await.expect("a message arrives in time");
+        if let Some(Chunk::Frames(frames)) = message.unwrap().expect("the stream stays open").chunk {
             let has = |bytes: &Bytes| bytes.windows(11).any(|window| window == b"a value tha");
             found = frames.frames.iter().any(has);
         }

@@ -1,5 +1,5 @@
-//! One node as a real process: put, get, scan, limits, health, reflection, and starting again after an end in order and
-//! after kill -9.
+//! A single node as a real process: put, get, scan, limits, health, reflection, and restarts after a shutdown or kill
+//! -9.
 
 use bytes::Bytes;
 use calamus_proto::v1::error_detail::OutcomeClass;
@@ -20,7 +20,7 @@ use crate::common::{Node, calamus, run, run_ok, stderr, text, wait_for};
 type Kv = KvClient<Channel>;
 
 async fn kv(node: &Node) -> Kv {
-    let client = KvClient::connect(format!("http://{}", node.address)).await.expect("the node takes connections");
+    let client = KvClient::connect(format!("http://{}", node.address)).await.expect("the node accepts connections");
     client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
@@ -54,14 +54,14 @@ fn keys(chunks: &[ScanResponse]) -> Vec<String> {
     entries.map(|entry| String::from_utf8(entry.key.to_vec()).expect("the keys of these tests are text")).collect()
 }
 
-/// The detail that goes with an error.
+/// Decodes the detail attached to an error.
 fn detail(status: &Status) -> ErrorDetail {
     let value = status.metadata().get_bin(ERROR_DETAIL_METADATA).expect("every error has its detail");
     ErrorDetail::decode(value.to_bytes().expect("base64")).expect("a detail")
 }
 
 #[tokio::test]
-async fn what_was_put_is_there_after_an_end_in_order_and_after_a_kill() {
+async fn writes_survive_a_shutdown_and_a_kill() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
@@ -71,7 +71,7 @@ async fn what_was_put_is_there_after_an_end_in_order_and_after_a_kill() {
     assert_eq!(get(&mut client, "t", b"a").await.unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(get(&mut client, "t", b"c").await.unwrap(), None);
     node.process.stop(Signal::TERM);
-    assert!(!dir.join("pid").exists(), "an end in order removes the process id");
+    assert!(!dir.join("pid").exists(), "a clean shutdown removes the pid file");
     run_ok(&["check", text(&dir)]);
 
     let mut node = Node::start(&dir, &[]);
@@ -91,7 +91,7 @@ async fn what_was_put_is_there_after_an_end_in_order_and_after_a_kill() {
 }
 
 #[test]
-fn a_write_whose_answer_cannot_be_printed_is_said_to_be_committed() {
+fn a_commit_is_reported_on_stderr_when_stdout_is_unwritable() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let full = || std::fs::File::options().write(true).open("/dev/full").unwrap();
@@ -104,7 +104,7 @@ fn a_write_whose_answer_cannot_be_printed_is_said_to_be_committed() {
     let text = r#"{"guards": [{"tree": "t", "key": "k", "exists": true}]}"#;
     let file = temp.path().join("txn.json");
     std::fs::write(&file, text).unwrap();
-    // Nobody reads what it prints; what it found is in the exit code all the same.
+    // The exit code reports the failed guard even if stdout is closed.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let line = ["txn", file.to_str().unwrap(), "--endpoints", &node.address];
@@ -160,7 +160,7 @@ async fn scans_come_in_chunks_in_both_directions_and_end_at_their_limit() {
 }
 
 #[tokio::test]
-async fn the_largest_value_goes_in_and_one_over_any_limit_is_refused() {
+async fn the_largest_value_is_accepted_and_requests_over_a_limit_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let mut client = kv(&node).await;
@@ -194,11 +194,15 @@ async fn the_largest_value_goes_in_and_one_over_any_limit_is_refused() {
     assert_eq!(client.get(request).await.unwrap_err().code(), Code::InvalidArgument);
 
     let trees = client.list_trees(ListTreesRequest::default()).await.unwrap().into_inner().trees;
-    assert_eq!(trees.iter().map(|tree| tree.name.as_str()).collect::<Vec<_>>(), ["big"], "nothing refused left a tree");
+    assert_eq!(
+        trees.iter().map(|tree| tree.name.as_str()).collect::<Vec<_>>(),
+        ["big"],
+        "rejected requests must create no tree"
+    );
 }
 
 #[tokio::test]
-async fn a_scan_that_its_client_forgot_is_broken_off_and_holds_up_nobody() {
+async fn an_abandoned_scan_is_aborted_and_does_not_block_writers() {
     let temp = tempfile::tempdir().unwrap();
     let new = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--versions-mib", "8"];
     let node = Node::start(&temp.path().join("n1"), &new);
@@ -208,7 +212,7 @@ async fn a_scan_that_its_client_forgot_is_broken_off_and_holds_up_nobody() {
     for batch in write(0) {
         txn(&mut client, batch.collect()).await.unwrap();
     }
-    // 12 MiB, far more than the windows of a connection hold; the first chunk is taken, then nothing.
+    // The 12 MiB far exceed the flow control windows. The client reads only the first chunk.
     let all = ScanRequest { tree: "t".to_owned(), ..ScanRequest::default() };
     let mut forgotten = kv(&node).await.scan(all.clone()).await.unwrap().into_inner();
     assert!(!forgotten.message().await.unwrap().unwrap().entries.is_empty());
@@ -262,7 +266,7 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
 }
 
 #[tokio::test]
-async fn a_node_moves_to_another_address_and_the_cluster_knows() {
+async fn the_membership_records_a_changed_address() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
@@ -278,7 +282,7 @@ async fn a_node_moves_to_another_address_and_the_cluster_knows() {
 }
 
 #[tokio::test]
-async fn a_page_of_a_stopped_node_is_shown_and_one_that_rotted_gives_exit_code_4() {
+async fn page_prints_a_page_and_exits_with_4_if_it_is_corrupt() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
@@ -290,7 +294,7 @@ async fn a_page_of_a_stopped_node_is_shown_and_one_that_rotted_gives_exit_code_4
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     let shown: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!((&shown["kind"], &shown["checksum_fits"]), (&"superblock".into(), &true.into()), "{shown}");
-    assert_eq!(page("4000000000").status.code(), Some(1), "the file ends before it");
+    assert_eq!(page("4000000000").status.code(), Some(1), "the page is past the end of the file");
 
     let data = dir.join("g1/data");
     let mut bytes = std::fs::read(&data).unwrap();

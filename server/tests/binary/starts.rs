@@ -1,5 +1,5 @@
-//! Starts of a directory that has a past: cut off half-way, moved to another address, copied, meant for a cluster that is
-//! gone.
+//! Starting on an existing directory: after an interrupted first start, an address change, a copy, or the loss of its
+//! cluster.
 
 mod disks;
 
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use crate::common::{DONE, FAILED, Node, Process, content, free_address, members, run, stderr, voters, wait_for};
 
-/// As if the first start had been cut off before its last step.
+/// Simulates a first start that was interrupted before its last step.
 fn put_first_start_back(dir: &Path, node: &Node, name: &str, how: &Value) {
     let first_start = json!({ "name": name, "listen": node.address, "advertise": node.address, "how": how });
     fs::write(dir.join("first-start"), first_start.to_string()).unwrap();
 }
 
-/// Starts a node that must end by itself with exit code 1; what it logged.
+/// Starts a node, asserts that it exits with code 1, and returns its log.
 fn refused(dir: &Path, more: &[&str]) -> String {
     let mut process = Process::serve(dir, more, &dir.with_extension("refused.log"));
     let status = process.wait();
@@ -39,7 +39,7 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// It leads, so nobody else can be asked whether it is still where it was.
+/// The node is the leader, so no other node can check its old address.
 #[test]
 fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
     let temp = tempfile::tempdir().unwrap();
@@ -47,7 +47,7 @@ fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
     let mut node = Node::bootstrap(&one, "n1");
     node.put("before", "v");
     node.process.stop(Signal::TERM);
-    // Its old port is taken by another, so that it gets a new one.
+    // Occupy the old port to force a new one.
     let taken = std::net::TcpListener::bind(&node.address).expect("the port of a node that has ended is free");
     let node = Node::start(&one, &["--listen", "127.0.0.1:0"]);
     let other = Node::join(&two, "n2", &node.address);
@@ -58,7 +58,7 @@ fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
 }
 
 #[test]
-fn a_bootstrap_cut_off_after_the_cluster_was_made_goes_on() {
+fn a_bootstrap_resumes_if_interrupted_after_creating_the_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut node = Node::bootstrap(&dir, "n1");
@@ -92,7 +92,7 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
     let moved = after.iter().find(|node| node["name"] == name).expect("it is still a member");
     assert_eq!(moved["address"], nodes[moving].address.as_str());
 
-    // It moves again while nobody is there to be told, and is killed before anybody comes.
+    // The follower moves again while its peers are down, and is killed before they return.
     for node in &mut nodes {
         node.process.stop(Signal::USR1);
     }
@@ -123,14 +123,14 @@ fn end_all(nodes: &mut [Node]) {
     }
 }
 
-/// Where the members are, by name.
+/// The members' addresses, ordered by name.
 fn addresses(nodes: &[Value]) -> Vec<&str> {
-    nodes.iter().map(|node| node["address"].as_str().expect("a member has one")).collect()
+    nodes.iter().map(|node| node["address"].as_str().expect("an address")).collect()
 }
 
-/// All get new addresses, another cluster gets an old one, and then two of them change places.
+/// All nodes get new addresses, another cluster reuses an old address, and then two nodes swap addresses.
 #[test]
-fn nodes_that_all_have_new_addresses_find_each_other_and_nobody_else() {
+fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let mut nodes = three(&dirs);
@@ -142,13 +142,13 @@ fn nodes_that_all_have_new_addresses_find_each_other_and_nobody_else() {
     let start = |dir: &Path, more: &[&str]| {
         Node::spawn(dir, &[&["--listen", &free_address(), "--election-timeout-ms", "200"], more].concat())
     };
-    // The first is told nothing: the others find it, and it hears of them.
+    // The first node gets no `--join`. It learns the new addresses when its peers connect.
     let first = start(&dirs[0], &[]);
     let join = format!("{old},{}", first.address);
     nodes = vec![first, start(&dirs[1], &["--join", &join]), start(&dirs[2], &["--join", &join])];
     nodes.iter_mut().for_each(Node::ready);
     let is_known = |nodes: &[Node]| {
-        wait_for("all know where all are", || {
+        wait_for("the membership has all new addresses", || {
             let known = members(&nodes[1].address)?;
             let all: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
             (addresses(&known) == all && known.iter().all(|node| node["unreachable"] == false)).then_some(())
@@ -157,7 +157,7 @@ fn nodes_that_all_have_new_addresses_find_each_other_and_nobody_else() {
     is_known(&nodes);
     let got = run(&["get", "t", "before", "--endpoints", &nodes[2].address]);
     assert_eq!((got.status.code(), got.stdout.as_slice()), (DONE, &b"v"[..]), "{}", stderr(&got));
-    let theirs = members(&stranger.address).expect("it runs");
+    let theirs = members(&stranger.address).expect("the process runs");
     assert!(theirs.len() == 1 && theirs[0]["term"] == 1 && theirs[0]["applied_txn"] == 0, "{theirs:?}");
 
     end_all(&mut nodes);
@@ -169,9 +169,9 @@ fn nodes_that_all_have_new_addresses_find_each_other_and_nobody_else() {
     nodes[0].put("after", "v");
 }
 
-/// Nothing in it can be read that says what the node has promised.
+/// The node can no longer read its record of votes and acknowledgements.
 #[test]
-fn a_member_with_a_damaged_directory_is_filled_again_and_a_node_alone_changes_nothing() {
+fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let mut nodes = three(&dirs);
@@ -179,24 +179,24 @@ fn a_member_with_a_damaged_directory_is_filled_again_and_a_node_alone_changes_no
     let follower = 1 + nodes[1..]
         .iter()
         .position(|node| {
-            let known = members(&node.address).expect("it runs");
+            let known = members(&node.address).expect("the process runs");
             known.iter().any(|other| other["address"] == node.address.as_str() && other["role"] == "follower")
         })
         .expect("two nodes follow");
-    let before = members(&nodes[0].address).expect("it runs")[follower]["raft_id"].clone();
+    let before = members(&nodes[0].address).expect("the process runs")[follower]["raft_id"].clone();
     wait_for("the file `cluster` is there", || dirs[follower].join("cluster").exists().then_some(()));
     let damage = |dir: &Path| fs::write(dir.join("node.meta"), vec![7; 32 << 10]).unwrap();
     nodes[follower].process.stop(Signal::TERM);
     fs::remove_dir_all(dirs[follower].join("g1")).unwrap();
-    // As it is started every day, with what is left over from its first start.
+    // A routine restart that still has the `--join` flag of the first start.
     nodes[follower] = Node::start(&dirs[follower], &["--join", &nodes[0].address]);
     let after = voters(&nodes[0].address, 3);
-    assert_ne!(after[follower]["raft_id"], before, "nobody promised anything under its new raft id");
+    assert_ne!(after[follower]["raft_id"], before, "a reseeded node needs a new raft id");
     assert!(dirs[follower].join("damaged-1").join("node.meta").exists(), "nothing is removed");
     let got = run(&["get", "t", "k", "--local", "--endpoints", &nodes[follower].address]);
     assert_eq!(got.stdout, b"v", "{}", stderr(&got));
 
-    // Two of three: what is left is no quorum.
+    // With two of three nodes damaged, no quorum remains.
     end_all(&mut nodes);
     let last = Node::spawn(&dirs[0], &[]);
     for dir in &dirs[1..] {
@@ -219,7 +219,7 @@ fn a_copied_directory_does_not_run_as_its_original() {
     copy_dir(&other, &copy);
     let log = refused(&copy, &["--listen", "127.0.0.1:0"]);
     assert!(log.contains("copied or restored") && log.contains("--join"), "{log}");
-    // Who says that it was moved is believed, unless its original answers.
+    // `--directory-was-moved` is rejected while the original node responds.
     let log = refused(&copy, &["--listen", &free_address(), "--directory-was-moved"]);
     assert!(log.contains(&n2.address) && log.contains("same raft id"), "{log}");
     let after = voters(&n1.address, 2);
@@ -229,24 +229,24 @@ fn a_copied_directory_does_not_run_as_its_original() {
         }
     }
 
-    // A rename is no copy.
+    // A renamed directory is not treated as a copy.
     n2.process.stop(Signal::TERM);
     fs::rename(&other, &renamed).unwrap();
     let mut n2 = Node::start(&renamed, &[]);
     n2.process.stop(Signal::TERM);
-    // To another disk on purpose.
+    // A deliberate move to another disk.
     let elsewhere = temp.path().join("elsewhere");
     copy_dir(&renamed, &elsewhere);
     fs::remove_dir_all(&renamed).unwrap();
     refused(&elsewhere, &[]);
     let moved = [("CALAMUS_DIRECTORY_WAS_MOVED", "true".to_owned())];
     Node::spawn_with(&elsewhere, &[], &moved).when_ready().process.stop(Signal::TERM);
-    // Said once.
+    // The confirmation is needed only once.
     Node::start(&elsewhere, &[]);
 }
 
 #[test]
-fn a_half_joined_directory_is_refused_by_the_cluster_that_took_its_host_over() {
+fn a_half_joined_node_is_rejected_by_a_new_cluster_at_its_join_address() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, half, early] = ["host", "half", "early"].map(|name| temp.path().join(name));
     let mut host = Node::bootstrap(&dir, "host");
@@ -259,7 +259,7 @@ fn a_half_joined_directory_is_refused_by_the_cluster_that_took_its_host_over() {
     }
     host.process.end(Signal::KILL);
     fs::remove_dir_all(&dir).unwrap();
-    // This one starts before its host is there again, and asks it to be added.
+    // This node starts before the new host, and then asks to join it.
     let mut early = Node::spawn(&early, &[]);
     let host = Node::start(&dir, &["--name", "host", "--listen", &host.address, "--bootstrap"]);
     let log = refused(&half, &[]);

@@ -20,7 +20,7 @@ fn put(node: &Node, tree: &str, key: &str, value: &str) {
     run_ok(&["put", tree, key, value, "--endpoints", &node.address]);
 }
 
-/// What `calamus watch` prints as JSON.
+/// Runs `calamus watch --json` and parses its output.
 fn watched(node: &Node, arguments: &[&str]) -> Vec<Value> {
     let output = run(&[&["watch"], arguments, &["--json", "--endpoints", &node.address]].concat());
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
@@ -34,17 +34,17 @@ fn values(lines: &[Value]) -> Vec<&str> {
 }
 
 async fn open(node: &Node, request: WatchRequest) -> Result<Streaming<WatchResponse>, tonic::Status> {
-    let client = WatchClient::connect(format!("http://{}", node.address)).await.expect("the node takes connections");
+    let client = WatchClient::connect(format!("http://{}", node.address)).await.expect("the node accepts connections");
     Ok(client.max_decoding_message_size(MAX_MESSAGE_BYTES).watch(request).await?.into_inner())
 }
 
 async fn next(stream: &mut Streaming<WatchResponse>) -> Event {
-    let message = tokio::time::timeout(LIMIT, stream.message()).await.expect("it comes in time");
-    message.expect("no error").expect("no end").event.expect("something")
+    let message = tokio::time::timeout(LIMIT, stream.message()).await.expect("a message arrives in time");
+    message.expect("no error").expect("no end").event.expect("not empty")
 }
 
 #[test]
-fn a_new_process_goes_on_where_one_ended_also_when_the_node_was_killed_between() {
+fn a_watch_resumes_from_its_position_file_after_the_node_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, position) = (temp.path().join("n1"), temp.path().join("position"));
     let position = position.to_str().unwrap();
@@ -55,8 +55,8 @@ fn a_new_process_goes_on_where_one_ended_also_when_the_node_was_killed_between()
     }
     let first = watched(&node, &["t", "--from-oldest", "--position", position, "--count", "3"]);
     assert_eq!(values(&first), ["v1", "v2", "v3"]);
-    assert_eq!(first[0]["changes"][0]["op"], "create_tree", "with the first value comes the tree: {first:?}");
-    // Dropped is killed.
+    assert_eq!(first[0]["changes"][0]["op"], "create_tree", "the first put creates the tree: {first:?}");
+    // Dropping the node kills it.
     drop(node);
     let node = Node::start(&dir, &[]);
     assert_eq!(values(&watched(&node, &["t", "--position", position, "--count", "2"])), ["v4", "v5"]);
@@ -71,9 +71,9 @@ fn a_new_process_goes_on_where_one_ended_also_when_the_node_was_killed_between()
     assert!(output.status.code() == Some(1) && stderr(&output).contains("DATABASE/TIMELINE/TXN"), "{output:?}");
 }
 
-/// What is committed while nobody watches is not passed over, though the first run never printed a line.
+/// Commits between two runs are delivered, even if the first run printed nothing.
 #[test]
-fn a_run_that_ends_before_the_first_line_has_kept_where_it_began_and_what_it_passed_over() {
+fn a_watch_saves_its_position_before_its_first_change() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     put(&node, "t", "k0", "before");
@@ -82,9 +82,9 @@ fn a_run_that_ends_before_the_first_line_has_kept_where_it_began_and_what_it_pas
     let saved = || std::fs::read_to_string(&position).ok()?.trim().parse::<calamus_client::Position>().ok();
     let mut first = Process::start(&arguments, &temp.path().join("log"));
     let begun = wait_for("the position where it begins", saved).txn_id;
-    // Nothing of what it watches: a heartbeat says that there was nothing.
+    // A write to another tree advances the position through a heartbeat.
     put(&node, "other", "k", "not watched");
-    wait_for("the position behind what was passed over", || saved().filter(|position| position.txn_id > begun));
+    wait_for("the position passes the unwatched write", || saved().filter(|position| position.txn_id > begun));
     first.end(Signal::KILL);
     put(&node, "t", "k1", "while nobody watched");
     let more = [&arguments[1..], &["--json", "--count", "1"]].concat();
@@ -95,14 +95,14 @@ fn a_run_that_ends_before_the_first_line_has_kept_where_it_began_and_what_it_pas
 }
 
 #[tokio::test]
-async fn an_idle_stream_says_how_far_it_is_and_what_comes_is_told_once_and_whole() {
+async fn an_idle_stream_reports_progress_and_delivers_each_transaction_once() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     put(&node, "t", "before", "1");
     let now =
         WatchRequest { tree: "t".into(), start: Some(Start::Now(WatchNow {})), heartbeat_ms: 50, ..Default::default() };
     let mut stream = open(&node, now).await.unwrap();
-    let Event::Begin(begin) = next(&mut stream).await else { panic!("the first word is the position") };
+    let Event::Begin(begin) = next(&mut stream).await else { panic!("the first event must be Begin") };
     let begun = begin.position.unwrap();
     assert_eq!((begin.node.as_str(), begun.txn_id, begun.timeline), ("n1", begin.applied_txn, 1));
     for _ in 0..3 {
@@ -113,22 +113,22 @@ async fn an_idle_stream_says_how_far_it_is_and_what_comes_is_told_once_and_whole
     }
     put(&node, "other", "k", "2");
     put(&node, "t", "large", &"x".repeat(100_000));
-    let mut stands_at = begun.txn_id;
+    let mut reached = begun.txn_id;
     let txn = loop {
         match next(&mut stream).await {
-            Event::Progress(progress) => stands_at = progress.txn_id,
+            Event::Progress(progress) => reached = progress.txn_id,
             Event::Transaction(txn) => break txn,
             other => panic!("{other:?}"),
         }
     };
-    assert!(txn.follows == stands_at && txn.txn_id > begun.txn_id + 1 && !txn.more, "{stands_at}: {txn:?}");
+    assert!(txn.follows == reached && txn.txn_id > begun.txn_id + 1 && !txn.more, "{reached}: {txn:?}");
     assert!(matches!(&txn.changes[0].kind, Some(Kind::Put(put)) if put.key == "large" && put.value.len() == 100_000));
     let Event::Progress(progress) = next(&mut stream).await else { panic!("nothing more was written") };
     assert_eq!(progress.txn_id, txn.txn_id);
 }
 
 #[tokio::test]
-async fn positions_of_another_timeline_and_requests_without_sense_are_refused_by_name() {
+async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let after = |database_id: &str, timeline| WatchRequest {
@@ -140,7 +140,7 @@ async fn positions_of_another_timeline_and_requests_without_sense_are_refused_by
         let Event::End(end) = next(&mut stream).await else { panic!("it is of another timeline") };
         let Some(watch_end::Why::OtherTimeline(other)) = end.why else { panic!("{end:?}") };
         assert_eq!((other.timeline, other.forked_at_txn), (1, None));
-        assert!(stream.message().await.unwrap().is_none(), "nothing comes behind the end");
+        assert!(stream.message().await.unwrap().is_none(), "End must be the last event");
     }
     let system = WatchRequest { tree: "$sessions".to_owned(), ..after("", 0) };
     assert_eq!(open(&node, system.clone()).await.unwrap_err().code(), Code::PermissionDenied);
@@ -149,9 +149,10 @@ async fn positions_of_another_timeline_and_requests_without_sense_are_refused_by
     assert!(nowhere.code() == Code::InvalidArgument && nowhere.message().contains("oldest"), "{nowhere:?}");
 }
 
-/// A watcher that takes nothing holds neither the journal nor a writer; when it reads on, it is told what is gone.
+/// A stalled watcher neither pins the journal nor blocks writers. When it resumes, it learns that its position was
+/// purged.
 #[tokio::test]
-async fn a_watcher_that_takes_nothing_holds_nothing_and_is_told_so() {
+async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     let temp = tempfile::tempdir().unwrap();
     let flags =
         ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--checkpoint-mib", "1", "--retention-mib", "1"];
@@ -159,7 +160,7 @@ async fn a_watcher_that_takes_nothing_holds_nothing_and_is_told_so() {
     put(&node, "t", "first", "1");
     let oldest = WatchRequest { start: Some(Start::Oldest(WatchOldest {})), ..WatchRequest::default() };
     let mut stream = open(&node, oldest.clone()).await.unwrap();
-    let Event::Begin(_) = next(&mut stream).await else { panic!("the first word is the position") };
+    let Event::Begin(_) = next(&mut stream).await else { panic!("the first event must be Begin") };
     let file = write_large_values(temp.path());
     let limit = std::time::Instant::now() + LIMIT;
     loop {
@@ -172,14 +173,18 @@ async fn a_watcher_that_takes_nothing_holds_nothing_and_is_told_so() {
         }
         assert!(std::time::Instant::now() < limit, "the journal's first segment is never recycled");
     }
-    let (mut told, mut stands_at) = (0, 0);
+    let (mut received, mut reached) = (0, 0);
     let oldest = loop {
         match next(&mut stream).await {
             Event::Transaction(txn) => {
-                assert!(txn.follows == stands_at || stands_at == 0, "txn {} behind {stands_at}", txn.follows);
-                (told, stands_at) = (told + 1, txn.txn_id);
+                assert!(
+                    txn.follows == reached || reached == 0,
+                    "txn {} does not match position {reached}",
+                    txn.follows
+                );
+                (received, reached) = (received + 1, txn.txn_id);
             }
-            Event::Progress(progress) => stands_at = progress.txn_id,
+            Event::Progress(progress) => reached = progress.txn_id,
             Event::End(end) => {
                 let Some(watch_end::Why::NotHeld(not_held)) = end.why else { panic!("{end:?}") };
                 assert!(not_held.members.is_empty(), "this node is alone");
@@ -188,16 +193,16 @@ async fn a_watcher_that_takes_nothing_holds_nothing_and_is_told_so() {
             other => panic!("{other:?}"),
         }
     };
-    assert!(told > 0 && stands_at < oldest.txn_id, "{told} were told, up to txn {stands_at}; {oldest:?}");
-    // From there on it is held.
+    assert!(received > 0 && reached < oldest.txn_id, "{received} received, up to txn {reached}; {oldest:?}");
+    // A watch from the reported oldest position succeeds.
     let request = WatchRequest { start: Some(Start::After(oldest.clone())), ..WatchRequest::default() };
     let mut stream = open(&node, request).await.unwrap();
-    let Event::Begin(begin) = next(&mut stream).await else { panic!("it is held") };
+    let Event::Begin(begin) = next(&mut stream).await else { panic!("the oldest position must be retained") };
     assert_eq!(begin.position, Some(oldest));
     assert!(matches!(next(&mut stream).await, Event::Transaction(_) | Event::Progress(_)));
 }
 
-/// Documents of 200 KB, 16 MB in all: a segment of the journal, which is recycled whole, takes four times as much.
+/// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, each four times that size.
 fn write_large_values(dir: &Path) -> std::path::PathBuf {
     let file = dir.join("large.jsonl");
     let line = |id: u32| format!("{{\"id\":\"{id}\",\"text\":\"{}\"}}\n", "x".repeat(200_000));
@@ -205,15 +210,15 @@ fn write_large_values(dir: &Path) -> std::path::PathBuf {
     file
 }
 
-/// What a node is asked for while it ends is told as such, and the stream ends.
+/// A shutdown closes open streams with `Unavailable`.
 #[tokio::test]
-async fn a_node_that_ends_in_good_order_ends_its_watches() {
+async fn a_clean_shutdown_closes_watches() {
     let temp = tempfile::tempdir().unwrap();
     let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let request =
         WatchRequest { start: Some(Start::Now(WatchNow {})), heartbeat_ms: 60_000, ..WatchRequest::default() };
     let mut stream = open(&node, request).await.unwrap();
-    let Event::Begin(_) = next(&mut stream).await else { panic!("the first word is the position") };
+    let Event::Begin(_) = next(&mut stream).await else { panic!("the first event must be Begin") };
     let status = node.process.end(rustix::process::Signal::TERM);
     assert_eq!(status.code(), Some(0));
     let ended = tokio::time::timeout(Duration::from_secs(30), stream.message()).await.expect("it ends");
@@ -221,7 +226,7 @@ async fn a_node_that_ends_in_good_order_ends_its_watches() {
 }
 
 #[test]
-fn a_watch_from_a_number_that_is_not_there_yet_says_so_and_begins_there() {
+fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     put(&node, "t", "k", "1");

@@ -1,4 +1,4 @@
-//! `calamus` with the doors that tests need (feature `fault-door` of the server): see `docs/decisions/0005`.
+//! `calamus` with fault injection (the server's `fault-door` feature). See `docs/decisions/0005`.
 
 use std::process::ExitCode;
 

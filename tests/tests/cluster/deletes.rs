@@ -1,4 +1,4 @@
-//! Large deletes while others write.
+//! Large deletes with concurrent writes.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use calamus_tests::wait::share;
 use super::setup;
 use crate::LOAD_LIMIT;
 
-/// Fills a tree, deletes it part by part or at once, and lets others write meanwhile: nobody else has to take over the
-/// leadership, and the replicas are equal.
-async fn delete_beside_a_load(at_once: bool) {
+/// Deletes a large range under load, in parts or in one transaction. The leader must not change, and the replicas must
+/// be identical.
+async fn delete_under_load(at_once: bool) {
     let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8).flag("--election-timeout-ms", 2000)).await;
     let client = cluster.client().await;
     let entries = share(6_000, 100_000);
@@ -40,11 +40,11 @@ async fn delete_beside_a_load(at_once: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_that_is_deleted_in_parts_stops_nobody() {
-    delete_beside_a_load(false).await;
+async fn a_range_delete_in_parts_does_not_stall_the_cluster() {
+    delete_under_load(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_that_is_deleted_at_once_stops_nobody() {
-    delete_beside_a_load(true).await;
+async fn an_atomic_range_delete_does_not_stall_the_cluster() {
+    delete_under_load(true).await;
 }

@@ -10,12 +10,12 @@ use crate::LOAD_LIMIT;
 
 const MAX_VALUE_BYTES: usize = 8 << 20;
 
-/// 8 MiB go in and come back from each node; a byte more is refused and changes nothing.
+/// An 8 MiB value round-trips through every node. A value one byte larger is rejected and changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_value_comes_back_from_each_node_and_one_over_is_refused() {
+async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
     let mut cluster = Cluster::start(setup()).await;
     let mut ledger = Ledger::default();
-    // From each node once: those that do not lead forward it.
+    // Write once through each node. Followers forward the request.
     for node in 0..cluster.len() {
         let (key, large) = (format!("large-{node}"), value(node as u64, MAX_VALUE_BYTES));
         let txn_id = cluster.put_to(node, DOCUMENTS, &key, large.clone()).await.expect("the largest value is taken");
@@ -36,11 +36,11 @@ async fn the_largest_value_comes_back_from_each_node_and_one_over_is_refused() {
     let long_key = vec![b'k'; 2049];
     let refused = client.txn(Txn::new().put(DOCUMENTS, "small", "1").put(DOCUMENTS, long_key, "1")).await;
     assert_eq!(Outcome::of(&refused), Outcome::NotCommitted);
-    assert_eq!(cluster.equal_states().await, before, "what was refused changed something");
+    assert_eq!(cluster.equal_states().await, before, "a rejected request changed the state");
     cluster.close(&ledger).await;
 }
 
-/// Documents of 1 KiB to 4 MiB, as they come.
+/// A random mix of documents from 1 KiB to 4 MiB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documents_of_all_sizes() {
     let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8)).await;

@@ -1,4 +1,4 @@
-//! Clusters of real processes on real disks: what a user does with them.
+//! Normal use of clusters, with real processes and real disks.
 
 mod deletes;
 mod large_values;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use calamus_tests::cluster::Setup;
 
-/// A load takes seconds; a machine that runs everything else at the same time may take minutes.
+/// A load normally takes seconds, but can take minutes on a busy machine.
 const LOAD_LIMIT: Duration = Duration::from_secs(300);
 
 /// Three nodes of the binary that Cargo has built for these tests.

@@ -7,7 +7,7 @@ use calamus_tests::wait::share;
 use super::setup;
 use crate::LOAD_LIMIT;
 
-/// The documents come back from each node; the followers have executed nothing.
+/// Every node returns the documents, and the followers execute no tree mutations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_load_is_on_each_node_and_followers_execute_nothing() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;
@@ -23,10 +23,10 @@ async fn a_load_is_on_each_node_and_followers_execute_nothing() {
         let (key, line) = &documents[documents.len() / 2];
         let read = cluster.get_from(node, DOCUMENTS, key).await.expect("each node answers gets");
         assert_eq!(read.entry.expect("the document is there").value, *line);
-        assert_eq!(read.read_point.expect("a read says where it stood").node, cluster.name(node));
+        assert_eq!(read.read_point.expect("a read point").node, cluster.name(node));
     }
     cluster.equal_states().await;
-    assert_eq!(cluster.leader().await, leader, "nothing happened that needs another leader");
+    assert_eq!(cluster.leader().await, leader, "the leader changed unexpectedly");
     for node in 0..cluster.len() {
         let status = cluster.status_now(node).await;
         assert_eq!(status.tree_mutations > 0, node == leader, "{} mutations on {}", status.tree_mutations, status.name);

@@ -1,4 +1,4 @@
-//! Reads on nodes that do not lead: linearizable, and local ones that wait for what their reader has seen.
+//! Follower reads: linearizable reads, and local reads that wait for a given transaction.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use tonic::Code;
 
 use super::setup;
 
-/// The leader's `Kv` is shut and its peers' service is open: a follower answers gets from its own pages, having asked the
-/// leader for nothing but a read index; each sees the write before it.
+/// The leader's `Kv` service is disabled, but its peer service works. Followers request only a read index and serve
+/// reads from their own pages. Each read sees the preceding write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_reads_while_the_service_of_the_leader_is_shut() {
+async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     let mut cluster = Cluster::start(setup()).await;
     let shut = cluster.follower().await;
     cluster.terminate(shut, rustix::process::Signal::TERM).await;
@@ -21,7 +21,7 @@ async fn a_follower_reads_while_the_service_of_the_leader_is_shut() {
     cluster.restart(shut);
     cluster.ready(shut).await;
     cluster.lead(shut).await;
-    let refused = cluster.get_from(shut, DOCUMENTS, b"key").await.expect_err("it is shut");
+    let refused = cluster.get_from(shut, DOCUMENTS, b"key").await.expect_err("the service is disabled");
     assert_eq!(refused.code(), Code::Unimplemented, "{refused}");
 
     let followers = cluster.others(shut);
@@ -33,11 +33,11 @@ async fn a_follower_reads_while_the_service_of_the_leader_is_shut() {
         for node in &followers {
             let read = cluster.get_from(*node, DOCUMENTS, key.as_bytes()).await.expect("a follower answers");
             assert_eq!(read.entry.expect("written before").value, value);
-            assert_eq!(read.read_point.expect("a read says where it stood").node, cluster.name(*node));
+            assert_eq!(read.read_point.expect("a read point").node, cluster.name(*node));
         }
         ledger.note(key, value.as_bytes(), txn_id);
     }
-    assert_eq!(cluster.leader().await, shut, "the leader was the shut one all the time");
+    assert_eq!(cluster.leader().await, shut, "the leader must not change");
 
     cluster.terminate(shut, rustix::process::Signal::TERM).await;
     cluster.set_environment(shut, &[]);
@@ -45,16 +45,16 @@ async fn a_follower_reads_while_the_service_of_the_leader_is_shut() {
     cluster.close(&ledger).await;
 }
 
-/// Who writes through one node reads it from any other, locally, without a miss; and a number that nobody was given, or of
-/// a database that this one is not, is refused by any node.
+/// A client sees its own writes in local reads on every node. Every node rejects an unassigned txn id or a foreign
+/// timeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_local_read_shows_what_its_reader_has_written() {
+async fn local_reads_see_the_clients_own_writes() {
     let cluster = Cluster::start(setup()).await;
     let writer = cluster.client().await;
     let mut readers = Vec::new();
     for address in cluster.addresses() {
         let options = Options { read_from: ReadFrom::Endpoints, ..Options::default() };
-        readers.push(Client::connect([address], options).await.expect("it answers"));
+        readers.push(Client::connect([address], options).await.expect("the node responds"));
     }
     let mut ledger = Ledger::default();
     for number in 0..60 {
@@ -65,7 +65,7 @@ async fn a_local_read_shows_what_its_reader_has_written() {
         for reader in &readers {
             let got = reader.get_with(DOCUMENTS, key.clone(), ReadAs::local().at_least(seen)).await.expect("applied");
             assert_eq!(got.entry.expect("its own write").value, value);
-            let point = got.read_point.expect("every read has one");
+            let point = got.read_point.expect("a read point");
             assert!(point.txn_id >= seen.txn_id && point.timeline == done.timeline, "{point:?} for {seen:?}");
             seen = (&point).into();
         }
@@ -75,7 +75,7 @@ async fn a_local_read_shows_what_its_reader_has_written() {
         .await
         .expect("read")
         .read_point
-        .expect("it has one");
+        .expect("the field is set");
     let strangers = [
         (SeenTxn { timeline: last.timeline + 1, ..(&last).into() }, "other_timeline"),
         (SeenTxn { txn_id: last.txn_id + 1_000, ..(&last).into() }, "no_such_txn"),
@@ -94,9 +94,9 @@ async fn a_local_read_shows_what_its_reader_has_written() {
     cluster.close(&ledger).await;
 }
 
-/// A node that hears of no leader goes on telling what it has, and says how old that may be.
+/// A node without a leader keeps serving local reads, and reports how stale they may be.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_local_read_of_a_node_that_is_alone_grows_old() {
+async fn local_reads_on_an_isolated_node_report_growing_staleness() {
     let mut cluster = Cluster::start(setup()).await;
     let writer = cluster.client().await;
     let done = writer.put(DOCUMENTS, "key", "value").await.expect("committed");
@@ -104,20 +104,20 @@ async fn a_local_read_of_a_node_that_is_alone_grows_old() {
     ledger.note("key".to_owned(), b"value", done.txn_id);
     let alone = cluster.follower().await;
     let options = Options { read_from: ReadFrom::Endpoints, ..Options::default() };
-    let reader = Client::connect([cluster.address(alone).to_owned()], options).await.expect("it answers");
+    let reader = Client::connect([cluster.address(alone).to_owned()], options).await.expect("the node responds");
     let age = async || {
         let read = ReadAs::local().at_least(done.seen());
-        let got = reader.get_with(DOCUMENTS, "key", read).await.expect("a local read asks nobody");
+        let got = reader.get_with(DOCUMENTS, "key", read).await.expect("a local read needs no peer");
         assert_eq!(got.entry.expect("it was applied").value, "value");
-        Duration::from_micros(got.read_point.expect("every read has one").age_micros)
+        Duration::from_micros(got.read_point.expect("a read point").age_micros)
     };
-    // A heartbeat has come within the longest election timeout: without one it would stand for election.
-    until("it has heard of the leader", LIMIT, async || (age().await < Duration::from_secs(1)).then_some(())).await;
+    // A heartbeat must have arrived within the maximum election timeout, or the node would start an election.
+    until("a recent heartbeat", LIMIT, async || (age().await < Duration::from_secs(1)).then_some(())).await;
     let left = std::time::Instant::now();
     for node in cluster.others(alone) {
         cluster.terminate(node, rustix::process::Signal::TERM).await;
     }
-    let (grown, found) = until("what it shows is old", LIMIT, async || {
+    let (grown, found) = until("reads become stale", LIMIT, async || {
         let age = age().await;
         (age > Duration::from_secs(2)).then_some((left.elapsed(), age))
     })
@@ -126,6 +126,6 @@ async fn a_local_read_of_a_node_that_is_alone_grows_old() {
     for node in cluster.others(alone) {
         cluster.restart(node);
     }
-    until("it hears of a leader again", LIMIT, async || (age().await < Duration::from_secs(1)).then_some(())).await;
+    until("heartbeats resume", LIMIT, async || (age().await < Duration::from_secs(1)).then_some(())).await;
     cluster.close(&ledger).await;
 }

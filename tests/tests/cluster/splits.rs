@@ -1,4 +1,4 @@
-//! Followers copy what the leader decided; they decide nothing.
+//! Followers copy the leader's page splits and never choose their own.
 
 use calamus_tests::acknowledged::{Load, endless_cities, values};
 use calamus_tests::cluster::Cluster;
@@ -7,10 +7,10 @@ use calamus_tests::wait::share;
 use super::setup;
 use crate::LOAD_LIMIT;
 
-/// Each node would split pages elsewhere. Two of them lead in turn, the third never does and executes nothing, and the
-/// files are equal.
+/// Each node has a different split point. Two nodes lead in turn, and the third only follows. The files must be
+/// identical.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_would_split_elsewhere_end_equal() {
+async fn nodes_with_different_split_points_end_up_identical() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;
     for (node, percent) in [(0, "20"), (1, "80"), (2, "50")] {
         cluster.terminate(node, rustix::process::Signal::TERM).await;
@@ -34,9 +34,9 @@ async fn nodes_that_would_split_elsewhere_end_equal() {
     cluster.close(&ledger).await;
 }
 
-/// The same plant on the leader alone, with values that go to overflow runs.
+/// Changes the split point only on the leader, and writes values that need overflow runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_planted_split_and_values_in_runs() {
+async fn a_custom_split_point_works_with_overflow_values() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 4)).await;
     let leader = cluster.leader().await;
     cluster.terminate(leader, rustix::process::Signal::TERM).await;

@@ -1,4 +1,4 @@
-//! What a cluster leaves on disk, and damage of it.
+//! The files of a stopped cluster, intact and damaged.
 
 use calamus_tests::acknowledged::{Load, cities};
 use calamus_tests::cluster::Cluster;
@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use super::{CLIENTS, LOAD_LIMIT, setup};
 
-/// A stop writes nothing that a checkpoint would not: after it, a start and another stop leave the data file as it was.
+/// A shutdown writes no more than a checkpoint does, so a restart and a second shutdown leave the data file untouched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_stop_rewrites_no_data_file() {
     let mut cluster = Cluster::start(setup()).await;
@@ -40,10 +40,9 @@ fn modified(file: &std::path::Path) -> std::time::SystemTime {
     std::fs::metadata(file).and_then(|metadata| metadata.modified()).expect("the file system keeps times")
 }
 
-/// A flipped bit in the data file of a node that is down is found by the check; with its directory lost on purpose, the
-/// node is filled from the others.
+/// The offline check detects a flipped bit in the data file. The node is then wiped and rebuilt from its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_is_found_and_the_node_is_filled_anew() {
+async fn a_flipped_bit_is_detected_and_the_node_is_rebuilt() {
     let mut cluster = Cluster::start(setup()).await;
     let load = Load::begin(&cluster.addresses(), CLIENTS, cities(500)).await;
     let ledger = load.finish(LOAD_LIMIT).await;

@@ -1,17 +1,16 @@
-//! Exactly once: answers are lost, then anything happens, and other clients, which know of the first ones only what these
-//! left on disk, ask again.
+//! Exactly-once execution: responses are lost, a fault occurs, and new clients retry from the saved session state.
 //!
-//! Each transaction adds 1 to its worker's counter and leaves a mark of its own; some have a guard that holds in some rounds.
-//! A round:
+//! Each transaction increments its worker's counter and writes a unique mark. Some have a guard that holds only in some
+//! rounds. In each round:
 //!
-//! 1. each worker takes sequences, saves its session's state, and sends; its answers are lost, at any moment;
+//! 1. each worker reserves sequence numbers, saves its session and sends requests, whose responses are lost;
 //! 2. all nodes are killed, or the leader is, or leadership moves, or a follower is wiped and seeded, or nothing happens;
-//! 3. new clients resume from the states and ask until they are told; some resolve without asking. Meanwhile copies of the
-//!    same requests arrive as forwarded by another node, in the term of before, and in the present one;
-//! 4. when all were told, copies arrive late: forwarded ones, and the clients' own, at any node.
+//! 3. new clients resume the sessions and retry or resolve each request, while forwarded duplicates arrive with the old
+//!    and the current term;
+//! 4. after all outcomes are known, more duplicates arrive, both forwarded and direct.
 //!
-//! In the end the counters are what was told to be committed, no more and no less, and the marks are there of exactly
-//! these. `CALAMUS_RETRIES` says how many are asked for again.
+//! The final counters and marks must match the reported commits exactly. `CALAMUS_RETRIES` sets the number of retried
+//! requests.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -36,12 +35,12 @@ use tokio::task::JoinSet;
 use super::{LOAD_LIMIT, setup};
 
 const WORKERS: usize = 4;
-/// Transactions of a worker in a round; a session has up to 256 without an answer.
+/// Transactions per worker and round. A session allows 256 outstanding requests.
 const EACH: usize = 96;
 const COUNTERS: &str = "counted";
 const MARKS: &str = "marks";
 
-/// What happens between a lost answer and its retry.
+/// The fault between a lost response and the retry.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Disturbance {
     AllKilled,
@@ -60,21 +59,21 @@ const DISTURBANCES: [Disturbance; 6] = [
     Disturbance::Moved,
 ];
 
-/// One worker over all rounds: what it was told.
+/// A worker and the outcomes it has received in all rounds.
 struct Worker {
     number: usize,
-    /// Where its session's state is.
+    /// The file that stores the session state.
     state: PathBuf,
     begun: usize,
-    /// Marks of what was told to be committed.
+    /// The marks of transactions reported as committed.
     committed: BTreeSet<String>,
-    /// The counter's values that it was told; each is another one.
+    /// The returned counter values, which must be distinct.
     counted: BTreeSet<i64>,
-    /// So many were told to be not committed.
+    /// The number of transactions reported as not committed.
     not_committed: usize,
 }
 
-/// A copy that somebody delivers later.
+/// A duplicate request for delayed delivery.
 #[derive(Clone)]
 struct Late {
     request: TxnRequest,
@@ -94,7 +93,7 @@ impl Worker {
     async fn client(addresses: &[String]) -> Client {
         let options = Options { deadline: LIMIT, ..Options::default() };
         loop {
-            // All nodes may be on their way up.
+            // All nodes may still be starting.
             if let Ok(client) = Client::connect(addresses.to_vec(), options.clone()).await {
                 return client;
             }
@@ -103,7 +102,7 @@ impl Worker {
 
     fn save(&self, session: &Session) {
         let text = serde_json::to_vec(&session.state()).expect("a state is JSON");
-        std::fs::write(&self.state, text).expect("a file of ours can be written");
+        std::fs::write(&self.state, text).expect("the file is writable");
     }
 
     async fn session(&self, addresses: &[String]) -> Session {
@@ -117,17 +116,18 @@ impl Worker {
         }
     }
 
-    /// Takes sequences, saves, sends, and loses the answers. Returns copies for later.
+    /// Reserves sequence numbers, saves the session, sends the requests and discards the responses. Returns duplicates
+    /// for later delivery.
     async fn send(&mut self, addresses: &[String], rng: &mut StdRng) -> Vec<Late> {
         let session = self.session(addresses).await;
-        assert!(session.unanswered().is_empty(), "all of the last round were told");
+        assert!(session.unanswered().is_empty(), "the previous round must be fully resolved");
         let mut pending = Vec::new();
         for _ in 0..EACH {
             let mark = format!("{}-{:07}", self.number, self.begun);
             self.begun += 1;
             let txn = Txn::new().add(COUNTERS, self.counter(), 1).put(MARKS, mark, "");
             let txn = if rng.random_bool(0.2) { txn.guard_exists(COUNTERS, "gate") } else { txn };
-            pending.push(session.begin(txn).await.expect("the window has room"));
+            pending.push(session.begin(txn).await.expect("the window is not full"));
         }
         self.save(&session);
         let late = pending.iter().map(|pending| Late { request: copy_of(&session, pending) }).collect();
@@ -135,7 +135,7 @@ impl Worker {
         for pending in pending {
             let lost_after = Duration::from_micros(rng.random_range(0..40_000));
             sent.spawn(async move {
-                // The answer may have come: nobody was told, and nothing of it is saved.
+                // Even if a response arrives, it is discarded and not saved.
                 let _ = tokio::time::timeout(lost_after, pending.run()).await;
             });
         }
@@ -143,22 +143,22 @@ impl Worker {
         late
     }
 
-    /// Another client asks until it is told.
+    /// Resumes the session with a new client and obtains every outcome.
     async fn ask(&mut self, addresses: &[String], rng: &mut StdRng) {
         let session = self.session(addresses).await;
         let mut pending = session.unanswered();
-        assert_eq!(pending.len(), EACH, "none of them was told");
+        assert_eq!(pending.len(), EACH, "all requests must still be pending");
         pending.shuffle(rng);
-        let mut told = JoinSet::new();
+        let mut reported = JoinSet::new();
         for pending in pending {
             let resolves = rng.random_bool(0.1);
-            told.spawn(async move {
+            reported.spawn(async move {
                 let mark = mark_of(&pending);
                 let result = if resolves { pending.resolve().await } else { pending.run().await.map(Some) };
                 (pending.sequence(), mark, result)
             });
         }
-        while let Some(ended) = told.join_next().await {
+        while let Some(ended) = reported.join_next().await {
             let (sequence, mark, result) = ended.expect("a client panicked");
             assert_ne!(Outcome::of(&result), Outcome::Unknown, "sequence {sequence} of {}: {result:?}", self.number);
             match result {
@@ -172,14 +172,14 @@ impl Worker {
 
     fn is_committed(&mut self, mark: String, done: &Committed) {
         let value = done.added(0).expect("small answers are kept whole");
-        assert!(self.counted.insert(value), "worker {}: {value} was told twice", self.number);
-        assert!(self.committed.insert(mark), "worker {}: a transaction was told twice", self.number);
+        assert!(self.counted.insert(value), "worker {}: {value} was reported twice", self.number);
+        assert!(self.committed.insert(mark), "worker {}: a transaction was reported twice", self.number);
     }
 }
 
 fn copy_of(session: &Session, pending: &Pending) -> TxnRequest {
     let named = TxnSession { id: session.id(), sequence: pending.sequence(), lowest_unanswered: 1 };
-    // Its client had said no less when it was sent.
+    // The original request carried at least this value.
     let lowest = session.unanswered().first().map_or(1, Pending::sequence);
     let session = Some(TxnSession { lowest_unanswered: lowest, ..named });
     TxnRequest { session, ..pending.request().expect("it is unanswered") }
@@ -189,14 +189,14 @@ fn mark_of(pending: &Pending) -> String {
     use calamus_proto::v1::operation::Kind;
     let request = pending.request().expect("it is unanswered");
     match &request.operations[1].kind {
-        Some(Kind::Put(put)) => String::from_utf8(put.key.to_vec()).expect("it was text"),
+        Some(Kind::Put(put)) => String::from_utf8(put.key.to_vec()).expect("UTF-8"),
         other => panic!("not the mark: {other:?}"),
     }
 }
 
-/// Where a forwarded copy goes, and in which term.
+/// The destination and term of a forwarded duplicate.
 #[derive(Clone)]
-struct Way {
+struct ForwardRoute {
     address: String,
     cluster_id: Bytes,
     from: u64,
@@ -204,8 +204,8 @@ struct Way {
     term: u64,
 }
 
-impl Way {
-    /// To the present leader, in its term.
+impl ForwardRoute {
+    /// The route to the current leader in its term.
     async fn to_leader(cluster: &Cluster) -> Self {
         let leader = cluster.leader().await;
         let (status, from) = (cluster.status_now(leader).await, cluster.status_now(cluster.others(leader)[0]).await);
@@ -219,7 +219,8 @@ impl Way {
         }
     }
 
-    /// Delivers copies as if a node had forwarded them. Whatever the answers: nobody hears them.
+    /// Delivers duplicates as if a node had forwarded them. Returns how many were rejected. No client sees the
+    /// responses.
     async fn deliver(self, copies: Vec<Late>) -> usize {
         let Ok(client) = RaftClient::connect(format!("http://{}", self.address)).await else { return 0 };
         let mut refused = 0;
@@ -234,7 +235,7 @@ impl Way {
     }
 }
 
-/// Delivers the clients' own copies, to any node.
+/// Sends duplicates directly to the nodes, as a client would.
 async fn deliver_own(addresses: Vec<String>, copies: Vec<Late>) {
     for (number, late) in copies.into_iter().enumerate() {
         let address = &addresses[number % addresses.len()];
@@ -266,13 +267,13 @@ async fn disturb(cluster: &mut Cluster, disturbance: Disturbance) {
             until("the journal's beginning is purged", LIMIT, async || cluster.status(host).await?.purged).await;
             cluster.rejoin(follower, host);
             cluster.voters().await;
-            assert!(cluster.status_now(follower).await.generation > 1, "it was not seeded");
+            assert!(cluster.status_now(follower).await.generation > 1, "the node was not seeded");
         }
         Disturbance::Nothing => {}
     }
 }
 
-/// How many are asked for again, at least.
+/// The minimum number of requests to retry.
 fn retries() -> usize {
     let count = std::env::var("CALAMUS_RETRIES").ok();
     count.map_or(DISTURBANCES.len() * WORKERS * EACH, |count| count.parse().expect("CALAMUS_RETRIES is a number"))
@@ -289,7 +290,7 @@ async fn round(cluster: &mut Cluster, workers: &mut [Worker], disturbance: Distu
     let gate = Txn::new().create_tree(COUNTERS);
     let gate = if rng.random() { gate.put(COUNTERS, "gate", "") } else { gate.delete(COUNTERS, "gate") };
     cluster.client().await.txn(gate.idempotent()).await.expect("it is idempotent");
-    let before = Way::to_leader(cluster).await;
+    let before = ForwardRoute::to_leader(cluster).await;
     let seeds: Vec<u64> = workers.iter().map(|_| rng.random()).collect();
     let sends = workers.iter_mut().zip(&seeds).map(|(worker, seed)| {
         let (addresses, mut rng) = (&addresses, StdRng::seed_from_u64(*seed));
@@ -300,10 +301,10 @@ async fn round(cluster: &mut Cluster, workers: &mut [Worker], disturbance: Distu
     disturb(cluster, disturbance).await;
 
     let some = |rng: &mut StdRng| late.iter().filter(|_| rng.random_bool(0.3)).cloned().collect::<Vec<Late>>();
-    let now = Way::to_leader(cluster).await;
+    let now = ForwardRoute::to_leader(cluster).await;
     let mut delivered = JoinSet::new();
-    for (way, copies) in [(before.clone(), some(rng)), (now.clone(), some(rng)), (now.clone(), some(rng))] {
-        delivered.spawn(way.deliver(copies));
+    for (route, copies) in [(before.clone(), some(rng)), (now.clone(), some(rng)), (now.clone(), some(rng))] {
+        delivered.spawn(route.deliver(copies));
     }
     let asks = workers.iter_mut().zip(&seeds).map(|(worker, seed)| {
         let (addresses, mut rng) = (&addresses, StdRng::seed_from_u64(seed ^ 1));
@@ -314,23 +315,23 @@ async fn round(cluster: &mut Cluster, workers: &mut [Worker], disturbance: Distu
     while let Some(ended) = delivered.join_next().await {
         refused += ended.expect("a delivery panicked");
     }
-    // Everybody was told. What comes now comes late.
+    // All outcomes are known, so the following duplicates are late.
     refused += before.deliver(some(rng)).await + now.deliver(some(rng)).await;
     deliver_own(addresses, some(rng)).await;
     refused
 }
 
-/// Holds the counters and the marks of every node against what was told.
-async fn judge(cluster: &Cluster, workers: &[Worker], seed: u64) {
+/// Checks every node's counters and marks against the reported outcomes.
+async fn check_outcomes(cluster: &Cluster, workers: &[Worker], seed: u64) {
     for node in 0..cluster.len() {
         let marks = cluster.scan_from(node, MARKS).await.expect("a scan");
         let found: BTreeSet<String> =
-            marks.into_iter().map(|mark| String::from_utf8(mark.key.to_vec()).expect("it was text")).collect();
-        let told: BTreeSet<String> = workers.iter().flat_map(|worker| worker.committed.iter().cloned()).collect();
-        let applied: Vec<&String> = found.difference(&told).collect();
-        assert!(applied.is_empty(), "seed {seed}: applied, and told to be not committed: {applied:?}");
-        let lost: Vec<&String> = told.difference(&found).collect();
-        assert!(lost.is_empty(), "seed {seed}: told to be committed, and not there: {lost:?}");
+            marks.into_iter().map(|mark| String::from_utf8(mark.key.to_vec()).expect("UTF-8")).collect();
+        let reported: BTreeSet<String> = workers.iter().flat_map(|worker| worker.committed.iter().cloned()).collect();
+        let applied: Vec<&String> = found.difference(&reported).collect();
+        assert!(applied.is_empty(), "seed {seed}: applied, but reported as not committed: {applied:?}");
+        let lost: Vec<&String> = reported.difference(&found).collect();
+        assert!(lost.is_empty(), "seed {seed}: reported as committed, but missing: {lost:?}");
         for worker in workers {
             let counter = cluster.get_from(node, COUNTERS, worker.counter().as_bytes()).await.expect("a read");
             let value =
@@ -341,13 +342,13 @@ async fn judge(cluster: &Cluster, workers: &[Worker], seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_answers_are_asked_for_after_anything() {
+async fn retries_after_lost_responses_apply_exactly_once() {
     let (seed, retries) = (seed(), retries());
     eprintln!("CALAMUS_SEED={seed} CALAMUS_RETRIES={retries}");
     let mut rng = StdRng::seed_from_u64(seed);
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;
-    // Enough that a node which was wiped is seeded.
+    // Write enough data that a wiped node needs seeding.
     let mut load = Load::begin(&cluster.addresses(), 2, values("filler", 256 << 10)).await;
     load.reach(48, LOAD_LIMIT).await;
     let ledger: Ledger = load.stop(LOAD_LIMIT).await;
@@ -361,30 +362,30 @@ async fn lost_answers_are_asked_for_after_anything() {
         rounds[number] += 1;
         asked += WORKERS * EACH;
         if number == 0 {
-            judge(&cluster, &workers, seed).await;
+            check_outcomes(&cluster, &workers, seed).await;
         }
     }
     cluster.voters().await;
-    judge(&cluster, &workers, seed).await;
+    check_outcomes(&cluster, &workers, seed).await;
     let committed: usize = workers.iter().map(|worker| worker.committed.len()).sum();
     let not: usize = workers.iter().map(|worker| worker.not_committed).sum();
     assert_eq!(committed + not, asked);
-    assert!(committed > 0 && not > 0 && refused > 0, "too tame: {committed} {not} {refused}");
+    assert!(committed > 0 && not > 0 && refused > 0, "an outcome never occurred: {committed} {not} {refused}");
     eprintln!(
-        "{asked} retries: {committed} committed, {not} not; 0 applied twice, 0 applied after their client was told that they \
+        "{asked} retries: {committed} committed, {not} not; 0 applied twice, 0 applied after their client was reported that they \
          are not; {refused} copies of forwarded ones refused; rounds {:?}",
         DISTURBANCES.iter().zip(rounds).collect::<Vec<_>>()
     );
     cluster.close(&ledger).await;
 }
 
-/// The command line: between its two runs all nodes are killed, and the command is another process anyway.
+/// Retries a CLI command in a new process after all nodes were killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_command_run_again_runs_once() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let path = |name: &str| home.path().join(name).to_str().expect("temporary paths are UTF-8").to_owned();
     std::fs::write(path("txn"), r#"{"operations": [{"add": {"tree": "counted", "key": "n", "amount": 1}}]}"#)
-        .expect("a file of ours can be written");
+        .expect("the file is writable");
     let mut cluster = Cluster::start(setup()).await;
     let command = |timeout: &str| {
         let (txn, session, endpoints) = (path("txn"), path("session"), cluster.addresses().join(","));
@@ -395,16 +396,16 @@ async fn the_same_command_run_again_runs_once() {
     let binary = std::path::Path::new(env!("CARGO_BIN_EXE_calamus-fault"));
     let run = async |arguments: &[String], log: &str| {
         let log = home.path().join(log);
-        let mut child = Process::start(binary, arguments, &[], &log).expect("it starts");
+        let mut child = Process::start(binary, arguments, &[], &log).expect("startup succeeds");
         let code = child.end(LIMIT).await.expect("it ends").code();
         (code, std::fs::read_to_string(log).expect("its output"))
     };
     let (code, first) = run(&patient, "first").await;
     assert_eq!(code, Some(0), "{first}");
-    // Without a quorum there is no answer. The leader has taken it, and may have it on its disk.
+    // Without a quorum there is no response, but the leader has accepted the request and may have persisted it.
     let leader = cluster.leader().await;
     for follower in cluster.others(leader) {
-        cluster.process(follower).freeze().await.expect("it stops");
+        cluster.process(follower).freeze().await.expect("the node freezes");
     }
     let (code, lost) = run(&brief, "lost").await;
     assert_eq!(code, Some(3), "{lost}");

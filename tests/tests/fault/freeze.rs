@@ -1,4 +1,4 @@
-//! SIGSTOP: a node that is alive and silent, and that believes to be what it was when it goes on.
+//! SIGSTOP: a node stops responding, and later resumes with a stale view of its role.
 
 use std::time::Duration;
 
@@ -20,25 +20,25 @@ async fn freeze_during_a_load(leader: bool) {
     load.reach(200, LOAD_LIMIT).await;
     let node = if leader { cluster.leader().await } else { cluster.follower().await };
     let until = Instant::now() + frozen();
-    cluster.process(node).freeze().await.expect("it stops");
+    cluster.process(node).freeze().await.expect("the node freezes");
     if leader {
         cluster.leader_other_than(node).await;
     }
-    // Once at least: it may have taken long to find the other leader.
+    // Run at least once, because the election may have used up the time.
     loop {
         load.progress(50, LOAD_LIMIT).await;
         if Instant::now() >= until {
             break;
         }
     }
-    cluster.process(node).thaw().expect("it runs");
+    cluster.process(node).thaw().expect("the process runs");
     load.progress(200, LOAD_LIMIT).await;
     let ledger = load.stop(LOAD_LIMIT).await;
     cluster.close(&ledger).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_is_replaced_and_follows_when_it_goes_on() {
+async fn a_frozen_leader_is_replaced_and_resumes_as_a_follower() {
     freeze_during_a_load(true).await;
 }
 

@@ -1,5 +1,5 @@
-//! Disks that are full, under a load: one node of three, the leader, a quorum. Nothing that was acknowledged is lost, what is
-//! refused says why, and when there is space again everything goes on in the same processes.
+//! Full disks under load: on a follower, on the leader, and on all nodes. No acknowledged write is lost, rejections
+//! give the reason, and nodes recover without a restart once space is freed.
 
 use std::process::Command;
 
@@ -21,7 +21,7 @@ fn with_space(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Setup {
     setup.flag("--space-low-mib", low_mib).flag("--space-high-mib", high_mib)
 }
 
-/// A cluster whose disks do what [`fill`] and [`free`] say.
+/// Starts a cluster whose disks are controlled by [`fill`] and [`free`].
 async fn begin(setup: Setup) -> Cluster {
     let cluster = Cluster::start_with(setup, |cluster| cluster.control_disks().expect("control files")).await;
     for node in 0..cluster.len() {
@@ -31,7 +31,7 @@ async fn begin(setup: Setup) -> Cluster {
     cluster
 }
 
-/// From now on files of the node find no space to grow.
+/// Prevents the node's files from growing.
 fn fill(cluster: &Cluster, node: usize) {
     cluster.nodes()[node].set_disk(DiskFault { space_limit: Some(0), ..DiskFault::default() }).expect("a control file");
 }
@@ -40,16 +40,16 @@ fn free(cluster: &Cluster, node: usize) {
     cluster.nodes()[node].set_disk(DiskFault::default()).expect("a control file");
 }
 
-/// Kills a node and starts it again, on a disk that is full from the first moment on.
+/// Kills a node and restarts it on a disk that is already full.
 fn kill_on_a_full_disk(cluster: &mut Cluster, node: usize) {
     cluster.set_environment(node, &[("CALAMUS_DISK_SPACE_LIMIT", "0")]);
     cluster.kill(node);
     cluster.restart(node);
 }
 
-/// Waits until a node says that it is short of space.
+/// Waits until a node reports low space.
 async fn short(cluster: &mut Cluster, node: usize) -> NodeStatus {
-    until("it says that it is short of space", LIMIT, async || {
+    until("the node reports low space", LIMIT, async || {
         cluster.assert_running();
         cluster.status(node).await.filter(|status| status.space_level != "normal")
     })
@@ -60,8 +60,8 @@ fn index(position: Option<calamus_proto::v1::Position>) -> u64 {
     position.map_or(0, |at| at.index)
 }
 
-/// A full follower takes what it has room for and then nothing, not even across a kill, while the others go on; when it has
-/// space, it catches up.
+/// A follower stops appending when its disk is full, even after a restart. The other nodes continue. The follower
+/// catches up once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower() {
     let mut cluster = begin(with_space(8, 1, 2)).await;
@@ -70,11 +70,11 @@ async fn a_follower() {
     let full = cluster.follower().await;
     fill(&cluster, full);
     short(&mut cluster, full).await;
-    until("it falls behind", LIMIT, async || {
+    until("the follower lags", LIMIT, async || {
         load.progress(10, LOAD_LIMIT).await;
         let leader = cluster.leader_other_than(full).await;
-        let (ahead, behind) = (cluster.status(leader).await?, cluster.status(full).await?);
-        (index(ahead.last_log) > index(behind.last_log) + 50).then_some(())
+        let (ahead, lagging) = (cluster.status(leader).await?, cluster.status(full).await?);
+        (index(ahead.last_log) > index(lagging.last_log) + 50).then_some(())
     })
     .await;
     kill_on_a_full_disk(&mut cluster, full);
@@ -88,7 +88,7 @@ async fn a_follower() {
     cluster.close(&ledger).await;
 }
 
-/// A full leader is no leader for long.
+/// A leader with a full disk hands over leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader() {
     let mut cluster = begin(with_space(96, 16, 32)).await;
@@ -113,12 +113,13 @@ async fn put(client: &Client, ledger: &mut Ledger, key: u64) -> Result<(), TxnEr
     Ok(())
 }
 
-/// Waits until what grows is refused for want of space, as an answer that says all that a client needs.
+/// Waits until puts are rejected for lack of space. Asserts that the error gives the outcome, the reason and the
+/// remedy.
 async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
-    until("growth is refused for want of space", LIMIT, async || {
+    until("puts are rejected for lack of space", LIMIT, async || {
         *next += 1;
         match put(client, ledger, *next).await {
-            // Not everybody has said yet that he is full.
+            // Some nodes have not reported their full disk yet.
             Ok(()) => None,
             Err(error) => {
                 let failure = error.failure().clone();
@@ -134,8 +135,8 @@ async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
     .await;
 }
 
-/// All three are full: growth is refused, reads and deletes go on, also after all of them were killed; space goes back to
-/// those who delete; and when there is space from elsewhere, all goes on.
+/// With all disks full, puts are rejected, but reads and deletes still work, even after a kill. Puts succeed again once
+/// space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_three() {
     let mut cluster = begin(with_space(96, 16, 32)).await;
@@ -153,16 +154,16 @@ async fn all_three() {
     }
     refused(&client, &mut ledger, &mut next).await;
     for node in 0..cluster.len() {
-        // A machine with much to do may lose its leader, and not only for lack of space.
-        let read = until("reads go on", LIMIT, async || cluster.get_from(node, SCRATCH, b"7").await.ok()).await;
+        // Retry, because a busy machine can cause an unrelated election.
+        let read = until("reads still work", LIMIT, async || cluster.get_from(node, SCRATCH, b"7").await.ok()).await;
         assert!(read.entry.is_some());
     }
-    let deleted = client.txn(Txn::new().delete(SCRATCH, "7")).await.expect("deletes go on");
+    let deleted = client.txn(Txn::new().delete(SCRATCH, "7")).await.expect("deletes still work");
     assert!(deleted.txn_id > 0);
     let status = Command::new(env!("CARGO_BIN_EXE_calamus-fault"))
         .args(["cluster", "status", "--endpoints", cluster.address(0)])
         .output()
-        .expect("it runs");
+        .expect("the process runs");
     let table = String::from_utf8_lossy(&status.stdout).into_owned();
     assert_eq!(table.matches("deletes only").count(), 3, "{table}");
 
@@ -175,16 +176,16 @@ async fn all_three() {
         cluster.ready(node).await;
     }
     refused(&client, &mut ledger, &mut next).await;
-    client.txn(Txn::new().delete_range(SCRATCH, range::all())).await.expect("deletes go on");
+    client.txn(Txn::new().delete_range(SCRATCH, range::all())).await.expect("deletes still work");
     for node in 0..cluster.len() {
-        let gone = until("reads go on", LIMIT, async || cluster.scan_from(node, SCRATCH).await.ok()).await;
+        let gone = until("reads still work", LIMIT, async || cluster.scan_from(node, SCRATCH).await.ok()).await;
         assert!(gone.is_empty());
     }
 
     for node in 0..cluster.len() {
         free(&cluster, node);
     }
-    until("growth is taken again", LIMIT, async || {
+    until("puts are accepted again", LIMIT, async || {
         cluster.assert_running();
         next += 1;
         put(&client, &mut ledger, next).await.ok()

@@ -1,5 +1,5 @@
-//! Why a directory that was lost comes back under a new raft id: what its old self acknowledged is gone with it, so it
-//! must not be counted, nor vote, as that self. The search is held against nodes that keep the id, too.
+//! A wiped node must rejoin with a new raft id. It has lost the entries it acknowledged, so it must not vote or count
+//! towards a quorum under the old id. A control test shows that keeping the id loses data.
 
 use calamus_tests::acknowledged::{DOCUMENTS, Ledger};
 use calamus_tests::cluster::Cluster;
@@ -10,29 +10,30 @@ use super::setup;
 
 const WRITES: usize = 50;
 
-/// Writes are acknowledged by the leader and one follower, while the other is frozen. Then the first follower's directory
-/// is lost, and the leader is down for a while: whoever has all of them must lead again before anybody else does.
+/// The leader and one follower acknowledge writes while the other follower is frozen. Then the first follower is wiped
+/// and the leader is killed. Only the old leader has the writes, so no other node may win an election. Returns whether
+/// writes were lost.
 async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     let kept = if keeps_its_raft_id { "kept" } else { "no" };
     let mut cluster = Cluster::start(setup().environment("CALAMUS_PLANTED_RAFT_ID", kept)).await;
     let leader = cluster.leader().await;
-    let (wiped, behind) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let (wiped, lagging) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     let old = cluster.status_now(wiped).await.raft_id;
-    cluster.process(behind).freeze().await.expect("it stops");
+    cluster.process(lagging).freeze().await.expect("the node freezes");
     let mut ledger = Ledger::default();
     for number in 0..WRITES {
         let (key, value) = (format!("key {number}"), format!("value {number}"));
         let put = cluster.put_to(leader, DOCUMENTS, &key, value.clone().into()).await;
-        ledger.note(key, value.as_bytes(), put.expect("two of three are there"));
+        ledger.note(key, value.as_bytes(), put.expect("a quorum is available"));
     }
     cluster.wipe(wiped);
     cluster.kill(leader);
-    cluster.process(behind).thaw().expect("it runs");
-    cluster.rejoin(wiped, behind);
+    cluster.process(lagging).thaw().expect("the process runs");
+    cluster.rejoin(wiped, lagging);
     let back = until("the wiped node answers", LIMIT, async || cluster.status(wiped).await).await;
     assert_eq!(back.raft_id == old, keeps_its_raft_id);
     if keeps_its_raft_id {
-        // The empty node votes for the one that is behind.
+        // The empty node votes for the lagging node.
         cluster.leader_other_than(leader).await;
     }
     cluster.restart(leader);
@@ -48,11 +49,11 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_does_not_vote_away_what_it_acknowledged() {
+async fn wiping_a_node_loses_no_acknowledged_write() {
     assert!(!loses_what_a_wiped_node_acknowledged(false).await, "acknowledged writes are lost");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_node_that_keeps_its_raft_id_is_found() {
+async fn reusing_a_raft_id_after_a_wipe_loses_writes() {
     assert!(loses_what_a_wiped_node_acknowledged(true).await, "nothing is lost: the test above proves nothing");
 }

@@ -1,5 +1,5 @@
-//! kill -9 in the middle of a load by 8 clients: the load finishes, every acknowledged write is there, the node comes
-//! back and catches up.
+//! kill -9 under a load from 8 clients. The load must finish, all acknowledged writes must survive, and the restarted
+//! node must catch up.
 
 use calamus_tests::acknowledged::{Ledger, Load, cities};
 use calamus_tests::cluster::Cluster;
@@ -13,7 +13,7 @@ fn documents() -> usize {
     share(4_000, 34_006)
 }
 
-/// A part of them, in tenths.
+/// The number of documents in `count` tenths of the load.
 fn tenths(count: usize) -> u64 {
     (documents() * count / 10) as u64
 }
@@ -25,8 +25,8 @@ async fn begin() -> (Cluster, Load) {
     (cluster, load)
 }
 
-fn assert_all_told(ledger: &Ledger) {
-    // What is unknown was under way when a node was killed: a few of each client's at most.
+fn assert_nearly_all_acknowledged(ledger: &Ledger) {
+    // Only requests in flight during a kill have an unknown outcome, at most a few per client.
     let acknowledged = ledger.acknowledged();
     assert!(acknowledged + 4 * CLIENTS >= documents(), "only {acknowledged} of {} documents", documents());
 }
@@ -40,7 +40,7 @@ async fn the_leader() {
     load.progress(tenths(2), LOAD_LIMIT).await;
     cluster.restart(leader);
     let ledger = load.finish(LOAD_LIMIT).await;
-    assert_all_told(&ledger);
+    assert_nearly_all_acknowledged(&ledger);
     cluster.close(&ledger).await;
 }
 
@@ -52,7 +52,7 @@ async fn a_follower() {
     load.progress(tenths(2), LOAD_LIMIT).await;
     cluster.restart(follower);
     let ledger = load.finish(LOAD_LIMIT).await;
-    assert_all_told(&ledger);
+    assert_nearly_all_acknowledged(&ledger);
     cluster.close(&ledger).await;
 }
 
@@ -74,7 +74,7 @@ async fn all_three_at_once() {
     cluster.close(&ledger).await;
 }
 
-/// One after the other, again and again, faster than it takes to be ready.
+/// Kills the nodes in rotation, without waiting for them to become ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_in_turn() {
     let (mut cluster, mut load) = begin().await;

@@ -1,4 +1,4 @@
-//! A majority that is lost for good: what is left becomes a new cluster, and says what may be missing.
+//! Permanent loss of a majority: recovery creates a new cluster from a survivor and reports the possible data loss.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::setup;
 
-/// Runs `calamus cluster recover`; its exit code and its answer, or what it says on stderr.
+/// Runs `calamus cluster recover`. Returns the exit code, and the JSON output or else stderr.
 fn recover(directories: &[&Path], accepts: Option<&str>) -> (i32, Result<Value, String>) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_calamus-fault"));
     command.args(["cluster", "recover", "--json"]);
@@ -20,20 +20,20 @@ fn recover(directories: &[&Path], accepts: Option<&str>) -> (i32, Result<Value, 
     if let Some(id) = accepts {
         command.args(["--i-accept-loss", id]);
     }
-    let output = command.output().expect("it runs");
+    let output = command.output().expect("the process runs");
     let answer = serde_json::from_slice(&output.stdout);
     (output.status.code().expect("it ends"), answer.map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned()))
 }
 
 async fn put(cluster: &Cluster, node: usize, key: &str) -> u64 {
     let written = || cluster.put_to(node, DOCUMENTS, key, format!("value of {key}").into());
-    until("a write is taken", LIMIT, async || written().await.ok()).await
+    until("a write succeeds", LIMIT, async || written().await.ok()).await
 }
 
-/// Two of three go with their directories, and with them what only they had acknowledged. The third knows nothing of that,
-/// says so, and leads a new cluster that two new nodes join.
+/// Two of three nodes are lost, along with a write that only they had. The survivor reports its last transaction and
+/// forms a new cluster, which two new nodes join.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_goes_on_as_a_new_cluster_when_the_others_are_lost() {
+async fn the_only_survivor_forms_a_new_cluster() {
     let mut cluster = Cluster::start(setup()).await;
     let leader = cluster.leader().await;
     let (second, left) = (cluster.others(leader)[0], cluster.others(leader)[1]);
@@ -46,14 +46,14 @@ async fn one_of_three_goes_on_as_a_new_cluster_when_the_others_are_lost() {
     }
     until("all have applied it", LIMIT, async || (cluster.status(left).await?.applied_txn == last).then_some(())).await;
     let before = cluster.status_now(left).await;
-    cluster.process(left).freeze().await.expect("it stops");
+    cluster.process(left).freeze().await.expect("the node freezes");
     let lost = put(&cluster, leader, "acknowledged by those that are lost").await;
     assert!(lost > last);
     cluster.kill(left);
     cluster.wipe(leader);
     cluster.kill(second);
 
-    // Of the two that could be chosen from, the one that has more is, in whichever order they are named.
+    // Recovery chooses the directory with the longer log, regardless of argument order.
     let directories = [cluster.directory(left).to_path_buf(), cluster.directory(second).to_path_buf()];
     for order in [[&*directories[0], &*directories[1]], [&*directories[1], &*directories[0]]] {
         let (code, answer) = recover(&order, None);
@@ -67,7 +67,7 @@ async fn one_of_three_goes_on_as_a_new_cluster_when_the_others_are_lost() {
     let answer = answer.expect("an answer");
     assert_eq!((code, &answer["recovered"]), (4, &Value::Null), "{answer}");
     assert_eq!(answer["directories"][0]["last_txn"], last, "{answer}");
-    let cluster_id = answer["cluster_id"].as_str().expect("it has one").to_owned();
+    let cluster_id = answer["cluster_id"].as_str().expect("the field is set").to_owned();
     assert_eq!(cluster_id, before.cluster_id);
     let (code, refusal) = recover(&[directory], Some("yes"));
     assert!(code == 1 && refusal.expect_err("no answer").contains("nothing was done"));
@@ -89,7 +89,7 @@ async fn one_of_three_goes_on_as_a_new_cluster_when_the_others_are_lost() {
     }
     cluster.voters().await;
     let read = cluster.get_from(left, DOCUMENTS, b"acknowledged by those that are lost").await.expect("it reads");
-    assert!(read.entry.is_none(), "nobody could have it");
+    assert!(read.entry.is_none(), "only the lost nodes had this write");
     let key = "after";
     ledger.note(key.to_owned(), format!("value of {key}").as_bytes(), put(&cluster, leader, key).await);
     cluster.close(&ledger).await;

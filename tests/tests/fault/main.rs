@@ -1,7 +1,6 @@
-//! Clusters of real processes that are killed, frozen, wiped and filled while clients write.
+//! Clusters of real processes that are killed, frozen, wiped and seeded while clients write.
 //!
-//! All of them run on disks that undo what was not synced when their process is killed (`Setup::losing`), except where
-//! memory is measured or a file is damaged.
+//! The disks lose unsynced writes on a kill (`Setup::losing`), except in tests that measure memory or damage files.
 
 mod damage;
 mod directories;
@@ -27,13 +26,13 @@ use std::time::Duration;
 
 use calamus_tests::cluster::Setup;
 
-/// A load takes seconds; a machine that runs everything else at the same time may take minutes.
+/// A load normally takes seconds, but can take minutes on a busy machine.
 const LOAD_LIMIT: Duration = Duration::from_secs(300);
 
 /// How many clients write.
 const CLIENTS: usize = 8;
 
-/// Three nodes whose disks lose what was not synced, with checkpoints all the time.
+/// Three nodes with frequent checkpoints, on disks that lose unsynced writes.
 fn setup() -> Setup {
     Setup::new(env!("CARGO_BIN_EXE_calamus-fault")).losing().flag("--checkpoint-mib", 1)
 }

@@ -1,5 +1,4 @@
-//! A test that cannot fail proves nothing: with a fault planted in the nodes, the comparison that the other tests end with
-//! finds it.
+//! Injects a bug into the nodes to verify that the final comparison of the other tests can fail.
 
 use std::panic::AssertUnwindSafe;
 
@@ -9,14 +8,13 @@ use calamus_tests::wait::{LIMIT, until};
 
 use super::{CLIENTS, LOAD_LIMIT, setup};
 
-/// So often is tried to find it. Once is nearly always enough.
+/// The maximum number of attempts to detect the bug. The first nearly always succeeds.
 const ROUNDS: usize = 15;
 
-/// What a node says that does not start on a directory that it finds damaged.
+/// The message of a node that refuses to start on a damaged directory.
 const DAMAGED: &str = "`calamus check DIR` says what is damaged";
 
-/// Whether something that was acknowledged is missing after all nodes were killed in the middle of a load: a node that
-/// finds its own directory damaged counts too.
+/// Kills all nodes under load. Returns whether an acknowledged write is missing or a node finds its directory damaged.
 async fn loses_something(slow_syncs: &[(&str, &str)]) -> bool {
     let setup = slow_syncs.iter().fold(setup(), |setup, (name, value)| setup.environment(name, value));
     let mut cluster = Cluster::start(setup).await;
@@ -52,7 +50,7 @@ pub async fn differs(cluster: &Cluster, ledger: &Ledger) -> bool {
     false
 }
 
-/// Slow enough that the kills of all nodes, one behind the other, fall within one sync of each.
+/// Slows syncs down so that all nodes are killed within the duration of one sync.
 const SLOW: (&str, &str) = ("CALAMUS_DISK_SYNC_DELAY_MS", "150");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,7 +64,7 @@ async fn acknowledging_before_the_sync_is_found() {
     panic!("nodes that acknowledge before they sync lost nothing in {ROUNDS} rounds: the kill tests prove nothing");
 }
 
-/// The same, and nothing planted: the search does not find what is not there.
+/// The control test: without the injected bug, nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_fault_nothing_is_found() {
     assert!(!loses_something(&[SLOW]).await, "something was lost");

@@ -1,4 +1,4 @@
-//! `--reach`, by which tests put relays between two nodes: each way from one to another must go by it.
+//! Tests use `--reach` to put proxies between nodes, so all peer traffic must honour it.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -13,22 +13,22 @@ use calamus_tests::wait::{LIMIT, until};
 use super::setup;
 
 const VALUE_BYTES: usize = 30_000;
-/// Without the probes of a failover, nobody stands for election before twice this is over.
+/// Without failover probes, no election starts before twice this time has passed.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
     let value = vec![b'v'; VALUE_BYTES];
-    let txn_id = until("a write is taken", LIMIT, async || {
+    let txn_id = until("a write succeeds", LIMIT, async || {
         cluster.put_to(node, DOCUMENTS, &key, value.clone().into()).await.ok()
     })
     .await;
     ledger.note(key, &value, txn_id);
 }
 
-/// No node is where it says that it is. So what works goes by `--reach`: to join (control and appends), to forward, to ask
-/// for a read point and for a status, to send a change on, to fill a node, and to find that a leader is gone.
+/// No node is reachable at its advertised address. Joins, appends, forwarded writes and membership changes, read
+/// points, status requests, seeding and failure detection must therefore all use `--reach`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_cannot_be_found_where_they_say_are_reached_all_the_same() {
+async fn all_peer_traffic_uses_the_reach_addresses() {
     // The nodes advertise these ports, where every call hangs because no connection is ever accepted.
     let dead_ends = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let setup = setup().flag("--retention-mib", 0).flag("--election-timeout-ms", ELECTION_TIMEOUT.as_millis());
@@ -50,11 +50,12 @@ async fn nodes_that_cannot_be_found_where_they_say_are_reached_all_the_same() {
     put(&cluster, follower, &mut ledger, "forwarded".to_owned()).await;
     let read = cluster.get_from(follower, DOCUMENTS, b"forwarded").await.expect("the leader is asked for a read point");
     assert!(read.entry.is_some());
-    let mut asked = ClusterClient::connect(format!("http://{}", cluster.address(follower))).await.expect("it listens");
-    let all = asked.status(StatusRequest { all_nodes: true }).await.expect("it answers").into_inner().members;
+    let mut asked =
+        ClusterClient::connect(format!("http://{}", cluster.address(follower))).await.expect("the node listens");
+    let all = asked.status(StatusRequest { all_nodes: true }).await.expect("the node responds").into_inner().members;
     assert!(all.len() == 3 && all.iter().all(|node| !node.unreachable), "{all:?}");
     let to = cluster.name(follower).to_owned();
-    until("the leader takes a change that was sent on to it", LIMIT, async || {
+    until("the leader accepts a forwarded transfer", LIMIT, async || {
         let answer = asked.transfer(TransferRequest { to: to.clone() }).await.ok()?;
         (answer.into_inner().leader == to).then_some(())
     })
@@ -70,12 +71,16 @@ async fn nodes_that_cannot_be_found_where_they_say_are_reached_all_the_same() {
     cluster.rejoin(joins, leader);
     cluster.voters().await;
     let seeded = cluster.status_now(joins).await;
-    assert!(seeded.generation > 1, "it was not seeded");
+    assert!(seeded.generation > 1, "the node was not seeded");
 
     let killed = Instant::now();
     cluster.kill(leader);
     cluster.leader_other_than(leader).await;
-    assert!(killed.elapsed() < ELECTION_TIMEOUT, "it was found out by time: {} ms", killed.elapsed().as_millis());
+    assert!(
+        killed.elapsed() < ELECTION_TIMEOUT,
+        "the failover waited for the election timeout: {} ms",
+        killed.elapsed().as_millis()
+    );
     cluster.restart(leader);
     cluster.voters().await;
     cluster.close(&ledger).await;

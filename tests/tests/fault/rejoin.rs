@@ -1,4 +1,4 @@
-//! A node whose directory was lost comes back under its old name and a new raft id.
+//! A wiped node rejoins with its old name and a new raft id.
 
 use calamus_tests::acknowledged::{Load, cities, values};
 use calamus_tests::cluster::Cluster;
@@ -7,7 +7,7 @@ use calamus_tests::wait::{LIMIT, share, until};
 use super::{CLIENTS, LOAD_LIMIT, setup};
 
 async fn wipe_during_a_load(leader: bool) {
-    // No journal below the checkpoint: the new node can only be seeded.
+    // The journal is purged up to the checkpoint, so the new node must be seeded.
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 3_000)).await;
     load.reach(share(2_000, 50_000), LOAD_LIMIT).await;
@@ -27,23 +27,23 @@ async fn wipe_during_a_load(leader: bool) {
     let ledger = load.stop(LOAD_LIMIT).await;
 
     let status = cluster.status_now(node).await;
-    assert_ne!(status.raft_id, old, "a raft id came back with another log under it");
-    assert!(status.generation > 1, "it was not seeded: its data is of generation {}", status.generation);
+    assert_ne!(status.raft_id, old, "a raft id was reused with a different log");
+    assert!(status.generation > 1, "the node was not seeded: its data is of generation {}", status.generation);
     assert!(status.voter, "it votes again");
     cluster.close(&ledger).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_is_seeded_while_writes_go_on() {
+async fn a_follower_is_seeded_under_load() {
     wipe_during_a_load(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_of_before_is_seeded_while_writes_go_on() {
+async fn the_former_leader_is_seeded_under_load() {
     wipe_during_a_load(true).await;
 }
 
-/// Waits until a node is in the middle of its seeding; `false` if that is over.
+/// Waits until a node is being seeded. Returns `false` if seeding has already finished.
 async fn is_seeding(cluster: &mut Cluster, node: usize) -> bool {
     until("the node is being seeded, or was", LIMIT, async || {
         cluster.assert_running();
@@ -54,7 +54,7 @@ async fn is_seeding(cluster: &mut Cluster, node: usize) -> bool {
     .await
 }
 
-/// Killed again and again while it is being filled, it gets there in the end.
+/// Seeding completes even if the node is killed repeatedly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_killed_while_it_is_seeded() {
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;
@@ -80,8 +80,7 @@ async fn a_node_that_is_killed_while_it_is_seeded() {
     cluster.close(&ledger).await;
 }
 
-/// All data of a cluster of one goes with its directory; a cluster of three that lost one directory after the other has
-/// lost nothing.
+/// A three-node cluster loses no data when its directories are wiped one at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_directory_is_lost_once() {
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;

@@ -1,5 +1,5 @@
-//! A directory that is put back to an earlier state, under the same inode: what its node has promised since is gone, so it
-//! must neither vote nor acknowledge as who it was.
+//! A directory is rolled back in place, keeping its inode. The node has lost later votes and acknowledgements, so it
+//! must not participate under its old identity.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Puts back what was saved, into the directory itself: it stays the one that its node knows.
+/// Restores the saved files in place, so that the directory keeps its inode.
 fn put_back(saved: &Path, directory: &Path) {
     for entry in std::fs::read_dir(directory).expect("readable") {
         let path = entry.expect("readable").path();
@@ -35,46 +35,46 @@ fn put_back(saved: &Path, directory: &Path) {
 async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
     let value = format!("value of {key}");
     let written = || cluster.put_to(node, DOCUMENTS, &key, value.clone().into());
-    let txn_id = until("a write is taken", LIMIT, async || written().await.ok()).await;
+    let txn_id = until("a write succeeds", LIMIT, async || written().await.ok()).await;
     ledger.note(key, value.as_bytes(), txn_id);
 }
 
-/// Saved while the node stands still, or while it is stopped and starts once more; then it and the leader are the only ones
-/// that have some writes, and it is put back.
+/// Copies a follower's directory while it is frozen or stopped. Then commits writes on only that follower and the
+/// leader, and rolls the follower back.
 async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
     let mut cluster = Cluster::start(setup()).await;
     let leader = cluster.leader().await;
-    let (node, behind) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let (node, lagging) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     let mut ledger = Ledger::default();
     for number in 0..20 {
         put(&cluster, leader, &mut ledger, format!("before {number}")).await;
     }
     let saved = tempfile::tempdir().expect("a temporary directory");
     if while_it_runs {
-        cluster.process(node).freeze().await.expect("it stops");
+        cluster.process(node).freeze().await.expect("the node freezes");
         copy(cluster.directory(node), saved.path());
-        cluster.process(node).thaw().expect("it runs");
+        cluster.process(node).thaw().expect("the process runs");
     } else {
         cluster.terminate(node, Signal::TERM).await;
         copy(cluster.directory(node), saved.path());
         cluster.restart(node);
         cluster.ready(node).await;
     }
-    assert_eq!(cluster.leader().await, leader, "leadership moved, for nothing");
-    cluster.process(behind).freeze().await.expect("it stops");
+    assert_eq!(cluster.leader().await, leader, "the leader changed unexpectedly");
+    cluster.process(lagging).freeze().await.expect("the node freezes");
     for number in 0..20 {
         put(&cluster, leader, &mut ledger, format!("acknowledged by it {number}")).await;
     }
     cluster.kill(node);
     put_back(saved.path(), cluster.directory(node));
 
-    // With it, the one that is behind would be a quorum without those writes.
+    // This node and the lagging node would form a quorum that lacks those writes.
     cluster.restart(node);
     until("it does not start", LIMIT, async || cluster.has_ended(node).then_some(())).await;
     let log = cluster.process(node).log_tail();
     assert!(log.contains("put back to an earlier state") && log.contains("--join"), "{log}");
-    cluster.process(behind).thaw().expect("it runs");
-    put(&cluster, behind, &mut ledger, "the others go on".to_owned()).await;
+    cluster.process(lagging).thaw().expect("the process runs");
+    put(&cluster, lagging, &mut ledger, "the others go on".to_owned()).await;
     let old = cluster.status_now(leader).await.raft_id;
     cluster.wipe(node);
     cluster.rejoin(node, leader);

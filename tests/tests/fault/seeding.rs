@@ -1,4 +1,4 @@
-//! Filling a node that has nothing, while clients write and the source makes checkpoints, in bounded memory.
+//! Seeding an empty node uses bounded memory, even with concurrent writes and checkpoints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -14,15 +14,15 @@ const MEMORY_LIMIT_BYTES: u64 = 256 << 20;
 const VALUE_BYTES: usize = 256 << 10;
 const LIMIT: Duration = Duration::from_secs(1_800);
 
-/// The highest anonymous memory of the nodes' processes, looked at every few milliseconds from a thread of its own.
-struct Watch {
+/// Tracks each node's peak anonymous memory. A thread samples it every few milliseconds.
+struct MemorySampler {
     highest: Arc<Vec<AtomicU64>>,
     processes: Arc<Vec<AtomicU32>>,
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Watch {
+impl MemorySampler {
     fn begin(nodes: usize) -> Self {
         let highest: Arc<Vec<AtomicU64>> = Arc::new((0..nodes).map(|_| AtomicU64::new(0)).collect());
         let processes: Arc<Vec<AtomicU32>> = Arc::new((0..nodes).map(|_| AtomicU32::new(0)).collect());
@@ -42,12 +42,12 @@ impl Watch {
         Self { highest, processes, stop, thread: Some(std::thread::spawn(run)) }
     }
 
-    fn look_at(&self, cluster: &Cluster, node: usize) {
+    fn track(&self, cluster: &Cluster, node: usize) {
         self.processes[node].store(cluster.process(node).id(), Ordering::Relaxed);
     }
 }
 
-impl Drop for Watch {
+impl Drop for MemorySampler {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -56,17 +56,17 @@ impl Drop for Watch {
     }
 }
 
-/// 1 GiB in the long run, 384 MiB by default: more than the limit in both.
+/// Seeds 384 MiB, or 1 GiB in the long run. Both exceed the memory limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_data_than_memory_while_writes_and_checkpoints_go_on() {
+async fn seeding_under_load_stays_within_the_memory_limit() {
     let data_bytes: usize = share(384 << 20, 1 << 30);
-    // Real disks: the door that loses unsynced writes keeps them in memory, which is what is measured here.
+    // Use real disks. The losing disk buffers unsynced writes in memory, which would distort the measurement.
     let setup = Setup::new(env!("CARGO_BIN_EXE_calamus-fault"));
     let setup = setup.flag("--checkpoint-mib", 16).flag("--retention-mib", 16);
     let mut cluster = Cluster::start(setup).await;
-    let watch = Watch::begin(cluster.len());
+    let watch = MemorySampler::begin(cluster.len());
     for node in 0..cluster.len() {
-        watch.look_at(&cluster, node);
+        watch.track(&cluster, node);
     }
     let count = (data_bytes / VALUE_BYTES) as u64;
     let mut load = Load::begin(&cluster.addresses(), 4, values("large", VALUE_BYTES)).await;
@@ -81,7 +81,7 @@ async fn more_data_than_memory_while_writes_and_checkpoints_go_on() {
         before.push(cluster.status_now(*source).await.checkpoints);
     }
     cluster.rejoin(node, host);
-    watch.look_at(&cluster, node);
+    watch.track(&cluster, node);
     cluster.ready(node).await;
     cluster.voters().await;
     let mut finished = Vec::new();
@@ -91,7 +91,7 @@ async fn more_data_than_memory_while_writes_and_checkpoints_go_on() {
     let ledger = load.stop(LIMIT).await;
 
     let seeded = cluster.status_now(node).await;
-    assert!(seeded.generation > 1, "it was not seeded");
+    assert!(seeded.generation > 1, "the node was not seeded");
     assert!(seeded.page_count * 8192 >= data_bytes as u64, "{} pages are too few to show anything", seeded.page_count);
     assert!(finished.iter().all(|count| *count >= 3), "checkpoints finished meanwhile on the others: {finished:?}");
     let highest: Vec<u64> = watch.highest.iter().map(|bytes| bytes.load(Ordering::Relaxed) >> 20).collect();

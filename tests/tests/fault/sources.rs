@@ -1,4 +1,4 @@
-//! A node that joins is filled by a follower; another goes on when that one is killed.
+//! A follower seeds a joining node. When the follower is killed, another node resumes the seeding.
 
 use calamus_tests::acknowledged::{Load, values};
 use calamus_tests::cluster::Cluster;
@@ -9,12 +9,12 @@ use super::{LOAD_LIMIT, setup};
 const WRITERS: usize = 4;
 const VALUE_BYTES: usize = 30_000;
 
-/// Waits until `node` has half of what it is filled with. Returns the name of its source.
+/// Waits until `node` has received half of its pages. Returns the name of its source.
 async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
     until("half of the pages have come", LIMIT, async || {
         cluster.assert_running();
         let status = cluster.status(node).await?;
-        assert_eq!(status.generation, 1, "it is filled already: too fast for this test");
+        assert_eq!(status.generation, 1, "seeding finished too quickly for this test");
         let seeding = status.seeding?;
         (seeding.total_bytes > 0 && seeding.received_bytes > seeding.total_bytes / 2).then_some(seeding.from)
     })
@@ -34,12 +34,12 @@ async fn the_source_of_a_joining_node_is_killed_half_way() {
     })
     .await;
     let source = cluster.others(leader)[0];
-    let wish = format!("node:{}", cluster.name(source));
+    let preferred = format!("node:{}", cluster.name(source));
     let joins = cluster.add_node().expect("a free port");
-    cluster.first_start(joins, Some(leader), &["--seed-from", &wish]).expect("the node starts");
+    cluster.first_start(joins, Some(leader), &["--seed-from", &preferred]).expect("the node starts");
     assert_eq!(half_has_come(&mut cluster, joins).await, cluster.name(source), "the operator's choice");
     cluster.kill(source);
-    until("another one goes on", LIMIT, async || {
+    until("another source takes over", LIMIT, async || {
         let status = cluster.status(joins).await?;
         let from = status.seeding.map(|seeding| seeding.from);
         (status.generation > 1 || from.is_some_and(|from| from != cluster.name(source))).then_some(())
@@ -50,9 +50,9 @@ async fn the_source_of_a_joining_node_is_killed_half_way() {
     cluster.voters().await;
     let ledger = load.stop(LOAD_LIMIT).await;
     let status = cluster.status_now(joins).await;
-    assert!(status.generation > 1, "it was not seeded");
+    assert!(status.generation > 1, "the node was not seeded");
     assert_eq!(status.seedings_begun, 1, "pages were sent twice");
-    assert!(status.seedings_resumed > 0, "nobody went on where it was cut");
-    assert!(!cluster.directory(joins).join("seed-from").exists(), "the wish was fulfilled");
+    assert!(status.seedings_resumed > 0, "the seeding was not resumed");
+    assert!(!cluster.directory(joins).join("seed-from").exists(), "the preferred source is cleared after seeding");
     cluster.close(&ledger).await;
 }

@@ -1,4 +1,4 @@
-//! Leadership goes only to a voter that answers and has caught up. The test is held against nodes that do not look, too.
+//! Leadership is transferred only to a responsive voter that has caught up. A control test disables that check.
 
 use calamus_proto::v1::TransferRequest;
 use calamus_proto::v1::cluster_client::ClusterClient;
@@ -9,33 +9,34 @@ use tonic::Code;
 
 use super::setup;
 
-/// Asks the leader to hand over to a node that stands still and lacks entries. Returns whether the leader of before was
-/// lost by that.
+/// Requests a transfer to a frozen, lagging node. Returns whether the leader stepped down.
 async fn costs_the_leader(mutants: &str) -> bool {
     let mut cluster = Cluster::start(setup().environment("CALAMUS_MUTANTS", mutants)).await;
     let leader = cluster.leader().await;
     let lags = cluster.others(leader)[0];
     let mut ledger = Ledger::default();
-    cluster.process(lags).freeze().await.expect("it stops");
+    cluster.process(lags).freeze().await.expect("the node freezes");
     for number in 0..300 {
         let (key, value) = (format!("key {number}"), format!("value {number}"));
         let txn_id =
-            cluster.put_to(leader, DOCUMENTS, &key, value.clone().into()).await.expect("two of three are there");
+            cluster.put_to(leader, DOCUMENTS, &key, value.clone().into()).await.expect("a quorum is available");
         ledger.note(key, value.as_bytes(), txn_id);
     }
     let term = cluster.status_now(leader).await.term;
-    let mut asked = ClusterClient::connect(format!("http://{}", cluster.address(leader))).await.expect("it listens");
+    let mut asked =
+        ClusterClient::connect(format!("http://{}", cluster.address(leader))).await.expect("the node listens");
     let answer = asked.transfer(TransferRequest { to: cluster.name(lags).to_owned() }).await;
     let refused = answer.is_err_and(|status| status.code() == Code::FailedPrecondition);
     if refused {
         let (key, value) = ("after", "goes on");
-        let txn_id = cluster.put_to(leader, DOCUMENTS, key, value.into()).await.expect("the leader leads on");
+        let txn_id =
+            cluster.put_to(leader, DOCUMENTS, key, value.into()).await.expect("the leader still accepts writes");
         ledger.note(key.to_owned(), value.as_bytes(), txn_id);
         assert_eq!(cluster.status_now(leader).await.term, term, "leadership moved, and the transfer was refused");
     } else {
         until("another election", LIMIT, async || (cluster.status(leader).await?.term > term).then_some(())).await;
     }
-    cluster.process(lags).thaw().expect("it runs");
+    cluster.process(lags).thaw().expect("the process runs");
     cluster.voters().await;
     cluster.close(&ledger).await;
     !refused
@@ -47,6 +48,6 @@ async fn leadership_does_not_go_to_a_node_that_lags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_does_not_look_is_found() {
+async fn an_unchecked_transfer_deposes_the_leader() {
     assert!(costs_the_leader("transfer_blindly").await, "nothing was lost: the test above proves nothing");
 }

@@ -1,8 +1,7 @@
-//! Watches over failovers, a seeding and the death of all nodes: each committed change is told once and in order.
+//! Watches deliver each committed change once and in order, across failovers, seeding and a crash of all nodes.
 //!
-//! What a watch tells is replayed into a map, which must be what the clients were told and what a scan shows, versions
-//! included. The counters say more: each add raises one by 1, so a change that was missed or told twice is a step that is
-//! not 1.
+//! The changes are replayed into a map, which must match the acknowledged writes and a scan, including versions.
+//! Counters must rise by exactly 1 per change, which detects gaps and duplicates.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +22,7 @@ use super::{CLIENTS, LOAD_LIMIT, setup};
 /// How many documents are acknowledged between two faults.
 const BETWEEN: u64 = 60;
 
-/// How many failovers: `CALAMUS_WATCH_FAILOVERS` says it, else 4, and 20 in the long run.
+/// The number of failovers: `CALAMUS_WATCH_FAILOVERS` if set, otherwise 4, or 20 in the long run.
 fn failovers() -> usize {
     match std::env::var("CALAMUS_WATCH_FAILOVERS") {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("CALAMUS_WATCH_FAILOVERS is {text:?}, and no number")),
@@ -31,17 +30,17 @@ fn failovers() -> usize {
     }
 }
 
-/// What a watch has told.
+/// The state rebuilt from a watch's changes.
 #[derive(Default)]
-struct Told {
+struct WatchedState {
     trees: BTreeMap<String, BTreeMap<Bytes, Entry>>,
     last_txn: u64,
     changes: u64,
 }
 
-impl Told {
+impl WatchedState {
     fn take(&mut self, txn: calamus_client::WatchedTxn) {
-        assert!(txn.txn_id > self.last_txn, "txn {} behind txn {}", txn.txn_id, self.last_txn);
+        assert!(txn.txn_id > self.last_txn, "txn {} arrived after txn {}", txn.txn_id, self.last_txn);
         self.last_txn = txn.txn_id;
         for (name, change) in txn.changes {
             self.changes += 1;
@@ -71,26 +70,26 @@ impl Told {
 /// A watch of all trees, in a task of its own.
 struct Watching {
     until: watch::Sender<Option<u64>>,
-    task: JoinHandle<(Told, Watch)>,
+    task: JoinHandle<(WatchedState, Watch)>,
 }
 
 impl Watching {
-    /// With a client of its own, as a new process has one.
-    async fn begin(cluster: &Cluster, read_from: ReadFrom, from: WatchFrom, mut told: Told) -> Self {
+    /// Starts a watch with a new client, as a new process would.
+    async fn begin(cluster: &Cluster, read_from: ReadFrom, from: WatchFrom, mut state: WatchedState) -> Self {
         let options = Options { deadline: LOAD_LIMIT, read_from, ..Options::default() };
         let client = Client::connect(cluster.addresses(), options).await.expect("a node answers");
         let mut watch = client.watch("", WatchOptions { from, ..WatchOptions::default() });
         let (until, mut ends) = watch::channel(None);
         let run = async move {
             loop {
-                let stands_at = watch.position().map_or(0, |position| position.txn_id);
-                if ends.borrow_and_update().is_some_and(|end| stands_at >= end) {
-                    return (told, watch);
+                let reached = watch.position().map_or(0, |position| position.txn_id);
+                if ends.borrow_and_update().is_some_and(|end| reached >= end) {
+                    return (state, watch);
                 }
                 tokio::select! {
                     event = watch.next_event() => {
                         if let WatchEvent::Txn(txn) = event.unwrap_or_else(|error| panic!("{error}")) {
-                            told.take(txn);
+                            state.take(txn);
                         }
                     }
                     _ = ends.changed() => {}
@@ -100,33 +99,33 @@ impl Watching {
         Self { until, task: tokio::spawn(run) }
     }
 
-    /// Lets it come to this transaction, and no farther than it must. Returns where it stands, as text.
-    async fn end(self, txn_id: u64) -> (Told, String) {
+    /// Stops the watch once it reaches `txn_id`. Returns the replayed state and the serialized position.
+    async fn end(self, txn_id: u64) -> (WatchedState, String) {
         self.until.send_replace(Some(txn_id));
-        let ended = tokio::time::timeout(LOAD_LIMIT, self.task).await.expect("the watch comes to the end");
-        let (told, watch) = ended.expect("the watch goes on to the end");
-        (told, watch.position().expect("it has begun").to_string())
+        let ended = tokio::time::timeout(LOAD_LIMIT, self.task).await.expect("the watch catches up in time");
+        let (state, watch) = ended.expect("the watch task does not panic");
+        (state, watch.position().expect("it has begun").to_string())
     }
 }
 
-/// What is committed now.
+/// The id of the last committed transaction.
 async fn committed(client: &Client) -> u64 {
     client.scan(COUNTERS, ScanOptions::default()).await.expect("a node answers").read_point().txn_id
 }
 
-fn assert_told(told: &Told, ledger: &Ledger, what: &str) {
+fn assert_matches_ledger(state: &WatchedState, ledger: &Ledger, what: &str) {
     for tree in ledger.trees() {
-        ledger.compare(what, tree, &told.entries(tree));
+        ledger.compare(what, tree, &state.entries(tree));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_change_is_told_once_and_in_order_over_failovers_a_seeding_and_the_death_of_all_nodes() {
-    // So much is kept for the watches; a node without anything needs what is gone.
+async fn changes_arrive_once_and_in_order_across_failovers_seeding_and_crashes() {
+    // Retain enough journal for the watches, but little enough that an empty node needs seeding.
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 16)).await;
     let client = cluster.client().await;
-    let spread = Watching::begin(&cluster, ReadFrom::Spread, WatchFrom::Oldest, Told::default()).await;
-    let of_leader = Watching::begin(&cluster, ReadFrom::Leader, WatchFrom::Oldest, Told::default()).await;
+    let spread = Watching::begin(&cluster, ReadFrom::Spread, WatchFrom::Oldest, WatchedState::default()).await;
+    let of_leader = Watching::begin(&cluster, ReadFrom::Leader, WatchFrom::Oldest, WatchedState::default()).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 30_000)).await;
     load.reach(BETWEEN, LOAD_LIMIT).await;
     for _ in 0..failovers() {
@@ -137,7 +136,7 @@ async fn each_change_is_told_once_and_in_order_over_failovers_a_seeding_and_the_
         cluster.restart(leader);
         cluster.ready(leader).await;
     }
-    // One that is filled anew, while it is watched or not.
+    // Reseed a follower, which may be serving a watch.
     let (follower, host) = (cluster.follower().await, cluster.leader().await);
     cluster.wipe(follower);
     until("the journal's beginning is purged", LOAD_LIMIT, async || {
@@ -148,30 +147,35 @@ async fn each_change_is_told_once_and_in_order_over_failovers_a_seeding_and_the_
     cluster.rejoin(follower, host);
     cluster.ready(follower).await;
     cluster.voters().await;
-    assert!(cluster.status_now(follower).await.generation > 1, "it was not seeded");
+    assert!(cluster.status_now(follower).await.generation > 1, "the node was not seeded");
     load.progress(BETWEEN, LOAD_LIMIT).await;
 
-    // Between the two halves all nodes die, and the client: what is told then comes from disk.
+    // Restart all nodes and the client, so that the next changes are read from disk.
     let half = committed(&client).await;
-    let (told, position) = spread.end(half).await;
+    let (state, position) = spread.end(half).await;
     load.progress(BETWEEN, LOAD_LIMIT).await;
     cluster.kill_all().await;
     cluster.restart_all();
-    let from = WatchFrom::After(position.parse::<Position>().expect("as it was written"));
-    let spread = Watching::begin(&cluster, ReadFrom::Spread, from, told).await;
+    let from = WatchFrom::After(position.parse::<Position>().expect("a valid position"));
+    let spread = Watching::begin(&cluster, ReadFrom::Spread, from, state).await;
     load.progress(BETWEEN, LOAD_LIMIT).await;
     let ledger = load.stop(LOAD_LIMIT).await;
 
     let end = committed(&client).await;
     let ((spread, _), (of_leader, _)) = tokio::join!(spread.end(end), of_leader.end(end));
-    assert!(spread.changes == of_leader.changes && spread.trees == of_leader.trees, "two watches, and two stories");
-    assert_told(&spread, &ledger, "the watch");
+    assert!(spread.changes == of_leader.changes && spread.trees == of_leader.trees, "the two watches differ");
+    assert_matches_ledger(&spread, &ledger, "the watch");
     for tree in [DOCUMENTS, COUNTERS] {
         let scanned = cluster.scan_from(host, tree).await.expect("the node answers");
-        assert!(scanned == spread.entries(tree), "{tree}: the watch tells another story than the scan");
+        assert!(scanned == spread.entries(tree), "{tree}: the watch differs from the scan");
     }
     assert!(spread.changes > BETWEEN * failovers() as u64, "{} changes show nothing", spread.changes);
-    eprintln!("{} failovers: {} changes up to txn {}, told twice alike", failovers(), spread.changes, spread.last_txn);
+    eprintln!(
+        "{} failovers: {} changes up to txn {}, identical in both watches",
+        failovers(),
+        spread.changes,
+        spread.last_txn
+    );
     cluster.close(&ledger).await;
 }
 
@@ -179,7 +183,7 @@ async fn each_change_is_told_once_and_in_order_over_failovers_a_seeding_and_the_
 const VALUE_BYTES: usize = 200_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_that_is_not_read_keeps_no_journal_and_says_who_may_still_hold_what_is_gone() {
+async fn a_stalled_watch_pins_no_journal_and_reports_the_oldest_retained_position() {
     let setup = setup().flag("--retention-mib", 1);
     let cluster = Cluster::start(setup).await;
     let mut load = Load::begin(&cluster.addresses(), 4, values("value", VALUE_BYTES)).await;
@@ -187,7 +191,7 @@ async fn a_watch_that_is_not_read_keeps_no_journal_and_says_who_may_still_hold_w
     let client = cluster.client().await;
     let mut slow = client.watch("", WatchOptions { from: WatchFrom::Oldest, ..WatchOptions::default() });
     slow.next().await.expect("the first one is held");
-    // It takes nothing more: what it has in its windows is all that it gets.
+    // The watch now stalls, and receives only as much as its flow control windows buffer.
     let first = WatchOptions { from: WatchFrom::After(Position::after_txn(1)), ..WatchOptions::default() };
     until("no node holds the beginning", LOAD_LIMIT, async || {
         load.progress(40, LOAD_LIMIT).await;
@@ -207,7 +211,7 @@ async fn a_watch_that_is_not_read_keeps_no_journal_and_says_who_may_still_hold_w
             assert_eq!(asked.len(), cluster.len(), "every node was asked: {asked:?}");
             let rest = WatchOptions { from: WatchFrom::After(Position::clone(&oldest)), ..WatchOptions::default() };
             let next = client.watch("", rest).next().await;
-            assert!(next.is_ok_and(|txn| txn.txn_id > oldest.txn_id), "from there on it is held");
+            assert!(next.is_ok_and(|txn| txn.txn_id > oldest.txn_id), "the oldest position must be retained");
         }
         other => panic!("{other}"),
     }

@@ -1,4 +1,4 @@
-//! Nodes whose clocks are wrong, and the moments that their backups can restore.
+//! Backups and point-in-time restores on nodes with wrong clocks.
 
 use std::process::Command;
 use std::time::SystemTime;
@@ -28,7 +28,8 @@ impl BackupBed {
         std::fs::rename(next, self.dir("shift")).unwrap();
     }
 
-    /// Asserts that the state of now can be restored by its time, after `meanwhile` and a full backup.
+    /// Records the current time, runs `meanwhile` and a full backup, and asserts that restoring to that time returns
+    /// the earlier state.
     fn assert_now_is_restored(&self, node: &Node, meanwhile: impl FnOnce()) {
         let (txn, moment) = (applied(node), humantime::format_rfc3339_micros(SystemTime::now()).to_string());
         meanwhile();
@@ -45,7 +46,7 @@ fn back_up(node: &Node) {
 }
 
 #[test]
-fn the_schedule_continues_after_a_clock_was_ahead_or_behind() {
+fn the_schedule_survives_clock_jumps_in_both_directions() {
     let bed = BackupBed::new("incremental_every = \"1s\"\n");
     let node = bed.node_with_a_clock(YEAR);
     for shift in [YEAR, 0, -YEAR, 0] {
@@ -58,7 +59,7 @@ fn the_schedule_continues_after_a_clock_was_ahead_or_behind() {
 }
 
 #[test]
-fn a_moment_after_the_correction_has_what_was_written_under_the_wrong_clock() {
+fn a_restore_by_time_includes_writes_made_under_a_fast_clock() {
     let bed = BackupBed::new("");
     let node = bed.node_with_a_clock(0);
     node.put("before", "v");
@@ -74,7 +75,7 @@ fn a_moment_after_the_correction_has_what_was_written_under_the_wrong_clock() {
 }
 
 #[test]
-fn two_right_clocks_outvote_that_of_the_leader() {
+fn two_correct_clocks_outvote_the_leader() {
     let bed = BackupBed::new("");
     let leader = bed.node_with_a_clock(-YEAR);
     let _others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &leader.address]));
@@ -112,7 +113,7 @@ fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
 }
 
 #[test]
-fn a_moment_after_the_correction_has_what_was_written_under_a_clock_that_was_behind() {
+fn a_restore_by_time_includes_writes_made_under_a_slow_clock() {
     let bed = BackupBed::new("");
     let node = bed.node_with_a_clock(0);
     node.put("before", "v");

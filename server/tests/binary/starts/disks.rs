@@ -1,4 +1,4 @@
-//! New disks, read-only disks, and disks that lose what a node needs.
+//! New disks, read-only disks, and disks that lose data.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -13,13 +13,13 @@ use tempfile::TempDir;
 use super::three;
 use crate::common::{BINARY, DONE, FAILED, Node, members, run, stderr, text, voters, wait_for};
 
-/// A folder, and a user to whom permissions apply: `nobody` where the tests run as root.
+/// A temporary directory and an unprivileged user. If the tests run as root, commands run as uid 65534.
 struct User(TempDir);
 
 impl User {
     fn new() -> User {
         let user = User(tempfile::tempdir().unwrap());
-        // The build directory may be closed to that user.
+        // That user may have no access to the build directory.
         let (from, to) = (BINARY, user.path("calamus"));
         assert!(fs::hard_link(from, &to).is_ok() || Command::new("cp").arg(from).arg(&to).status().unwrap().success());
         fs::set_permissions(user.0.path(), Permissions::from_mode(0o755)).unwrap();
@@ -36,7 +36,7 @@ impl User {
         );
     }
 
-    /// Runs the binary in the folder; what it wrote to stderr.
+    /// Runs the binary in the directory and returns its stderr.
     #[track_caller]
     fn run(&self, arguments: &str, code: Option<i32>) -> String {
         let mut command = Command::new(self.path("calamus"));
@@ -76,7 +76,7 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
     user.chmod("-R a=rX mnt/node mnt/backups");
     user.chmod("777 mnt/restored mnt/saved mnt/embedded");
     disks.iter().for_each(|disk| user.chmod(&format!("0 mnt/{disk}/lost+found")));
-    // As with a mount point, nothing can be made beside a disk, or renamed onto it.
+    // Simulate mount points: the parent directory allows no creation or rename.
     user.chmod("111 mnt");
 
     assert!(user.run("check mnt/embedded", FAILED).contains("in use"));
@@ -137,12 +137,12 @@ fn a_root_is_repaired_with_the_scrub_turned_off() {
 }
 
 #[test]
-fn a_node_that_needs_a_page_which_no_other_has_any_more_is_filled_again() {
+fn a_node_is_reseeded_if_no_peer_has_the_page_version_it_needs() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, mut nodes, data) = with_one_stopped(temp.path());
     data.write_all_at(b"damage", 2 * 8192 + 4000).unwrap();
     nodes[0].put("later", "v");
-    // Their last checkpoint overwrites the version that the third one needs.
+    // The peers' shutdown checkpoints overwrite the page version that n3 needs.
     for node in 0..2 {
         wait_until_it_has(&nodes[node], "later");
         nodes[node].process.stop(Signal::TERM);
@@ -155,7 +155,7 @@ fn a_node_that_needs_a_page_which_no_other_has_any_more_is_filled_again() {
 }
 
 #[test]
-fn a_node_whose_data_file_is_cut_short_says_so_and_is_filled_again_by_its_next_start() {
+fn a_truncated_data_file_is_reported_and_reseeded_at_the_next_start() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, _nodes, data) = with_one_stopped(temp.path());
     let mut node = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
@@ -172,7 +172,7 @@ fn a_node_whose_data_file_is_cut_short_says_so_and_is_filled_again_by_its_next_s
 }
 
 #[test]
-fn a_leader_builds_nothing_on_a_page_that_rots_after_it_was_read() {
+fn a_leader_does_not_replicate_a_page_corrupted_after_it_was_read() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, nodes, data) = with_one_stopped(temp.path());
     let leader = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
@@ -192,7 +192,7 @@ fn a_leader_builds_nothing_on_a_page_that_rots_after_it_was_read() {
 }
 
 #[test]
-fn a_member_that_cannot_tell_whether_it_is_a_copy_is_filled_again() {
+fn a_member_with_a_damaged_home_file_is_reseeded() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, _nodes, _) = with_one_stopped(temp.path());
     fs::write(dirs[2].join("home"), "damage").unwrap();
