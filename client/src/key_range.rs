@@ -23,7 +23,7 @@ impl KeyRange {
 
     /// The keys within any [`RangeBounds`].
     pub fn new<K: AsRef<[u8]>>(bounds: impl RangeBounds<K>) -> KeyRange {
-        // For both bounds, `None` lies after every key.
+        // `None` means "after the last possible key": as the start it gives an empty range, as the end an open one.
         let start = match bounds.start_bound() {
             Bound::Included(key) => Some(copy(key)),
             Bound::Excluded(key) => successor(key.as_ref()),
@@ -80,6 +80,7 @@ fn successor(key: &[u8]) -> Option<Bytes> {
     if key.len() < MAX_KEY_BYTES {
         return Some([key, &[0]].concat().into());
     }
+    // The key cannot grow, so increment its last byte that is below 0xff.
     let last = key[..MAX_KEY_BYTES].iter().rposition(|byte| *byte != 0xff)?;
     Some([&key[..last], &[key[last] + 1]].concat().into())
 }

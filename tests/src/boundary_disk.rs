@@ -7,7 +7,7 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode};
 
-/// Receives the path and the name of the next operation: `create`, `write`, `extend` (a write past the end), `sync`,
+/// Receives the name and the path of the next operation: `create`, `write`, `extend` (a write past the end), `sync`,
 /// `grow`, `shrink`, `punch`, `rename`, `remove`, `create directory`, `remove directory` or `sync directory`.
 pub type Hook = Arc<dyn Fn(&'static str, &Path) + Send + Sync>;
 

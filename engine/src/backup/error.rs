@@ -21,7 +21,7 @@ pub enum ChainError {
     Store(#[from] StoreError),
     /// An object is corrupt, missing or misplaced.
     #[error(
-        "the backup object {object:?} is damaged: {what}. Nothing was restored from it; use an earlier backup, \
+        "the backup object {object:?} is corrupt or missing: {what}. Nothing was restored from it; use an earlier backup, \
          or one from another location"
     )]
     Damaged {

@@ -17,8 +17,8 @@ use crate::journal::{Frame, FrameKind, Payload};
 
 const DIRECTORY: &str = "/db";
 
-/// The disk of a crashed node whose last transaction is not known to be committed, and the trees including that
-/// transaction.
+/// Crashes a node before it learns that its last transaction has committed. Returns its disk and the expected trees,
+/// which include that transaction.
 fn crashed_node(time: &TestClock) -> (SimDisk, super::rig_test::Trees) {
     let disk = SimDisk::new(1);
     let mut workload = BackupWorkload::new(new_engine(&as_disk(&disk), 9), 11);

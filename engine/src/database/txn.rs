@@ -14,7 +14,7 @@ use crate::txn::{Batch, BatchError, BatchPages, DropProgress, Reserved, Savepoin
 ///
 /// The closure may handle an invalid argument, such as a missing tree, and continue. A write that hits a size limit
 /// or an unreadable page may be half done. The whole transaction then fails with that error, whatever the closure
-/// returns.
+/// returns. After such an error, [`Self::tree`] fails too, but direct reads of the batch may see the half-done write.
 pub struct Txn<'a> {
     batch: &'a mut Batch,
     /// The error of a write that may be half done.

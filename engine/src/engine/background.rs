@@ -208,7 +208,7 @@ impl Core {
     }
 
     fn due_up_to(&self, store: &Store, target: Option<LogId>) -> bool {
-        let checkpointed = self.meta.lock().value.checkpoint.log_end();
+        let checkpointed = self.meta.checkpoint().log_end();
         target > checkpointed.previous
             && (store.versions.bytes() >= self.options.version_bytes_limit / 2
                 || self.is_short_of_space(store)
@@ -220,8 +220,11 @@ impl Core {
     /// must be cheap, so it does not ring the bell.
     fn needs_polling(&self) -> bool {
         let store = self.store();
+        if self.reserve.wanted() > 0 || self.is_short_of_space(&store) {
+            return true;
+        }
         let applied = store.head.lock().view.applied.log_id;
-        self.reserve.wanted() > 0 || self.is_short_of_space(&store) || self.due_up_to(&store, applied)
+        self.due_up_to(&store, applied)
     }
 }
 

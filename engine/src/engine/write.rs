@@ -5,7 +5,7 @@
 //! 2. On the leader, [`Engine::begin_batch`] begins a batch. Sealing the batch stages its pages and returns its record.
 //!    *A crash here* leaves nothing on disk.
 //! 3. [`Engine::append`] queues the record's frame in the journal, on the leader and on each follower. *A crash before
-//!    the callback* leaves the whole frame or nothing. After the callback the frame is durable.
+//!    the callback* leaves, after recovery, the whole frame or nothing. After the callback the frame is durable.
 //! 4. Once the frame is committed, [`Engine::apply`] makes its pages visible. It writes nothing to disk. *After a
 //!    crash,* the frame is applied again from the log.
 //!

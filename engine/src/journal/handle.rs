@@ -12,7 +12,7 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, LogEnd, MAX_PAYLOAD_BYTES, span};
-use crate::journal::state::{Done, InOrder, Job, JournalState, JournalStats, panicked};
+use crate::journal::state::{Done, InOrder, Job, JournalState, JournalStats};
 use crate::journal::writer::{self, SegmentWriter, Shared};
 use crate::journal::{JournalMode, JournalOptions, reader, spare};
 use crate::space::Reserve;

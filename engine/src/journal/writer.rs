@@ -64,7 +64,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Stops the journal. Fails `dones` first, then all queued jobs.
+    /// Stops the journal. Fails `completions` first, then all queued jobs.
     fn poison(&self, error: &StorageError, mut completions: Completions) {
         tracing::error!(%error, directory = %self.directory.display(), "the journal stops");
         let mut later = self.state.lock().poison(error);

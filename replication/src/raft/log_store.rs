@@ -99,7 +99,7 @@ impl LogStore {
     }
 
     /// Returns the frames of `entries`. Received entries already have one. The leader's own are encoded here, in order.
-    fn seal(&self, entries: Vec<Entry>) -> Vec<Frame> {
+    fn encode_frame(&self, entries: Vec<Entry>) -> Vec<Frame> {
         let mut chain = self.engine.last_chain();
         let commit = self.committed.lock().map(|log_id| log_id.index);
         let mut frames = Vec::with_capacity(entries.len());
@@ -172,7 +172,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if !self.continues(first) {
             self.gate.until(|| self.continues(first)).await?;
         }
-        let frames = self.seal(entries);
+        let frames = self.encode_frame(entries);
         if self.fail_points.is_set("acknowledge_before_sync") {
             callback.io_completed(Ok(()));
             return self.engine.append(frames, Box::new(drop)).map_err(storage_error);

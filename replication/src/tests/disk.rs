@@ -102,7 +102,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
     let moved = retry("another node leads", || {
-        cluster.nodes.iter().position(|other| other.leading().is_some()).filter(|leader| *leader != hung)
+        (0..cluster.nodes.len()).find(|&other| other != hung && cluster.nodes[other].leading().is_some())
     });
     let other = &cluster.nodes[moved];
     retry("a write is committed without the hung node", || other.put("after", b"z").ok());
@@ -138,7 +138,7 @@ fn hung_and_replaced() -> (TestCluster, usize, Instant) {
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
     retry("another node leads and commits", || {
-        let other = cluster.nodes.iter().position(|other| other.leading().is_some()).filter(|leader| *leader != hung);
+        let other = (0..cluster.nodes.len()).find(|&other| other != hung && cluster.nodes[other].leading().is_some());
         cluster.nodes[other?].put("after", b"z").ok()
     });
     (cluster, hung, began)

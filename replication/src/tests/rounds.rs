@@ -44,12 +44,20 @@ pub(super) fn leader_of_scripted(
 fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let runtime = Runtime::new().expect("threads");
-    let (node, [first, second]) = leader_of_scripted(root.path(), NodeConfig::default(), &runtime);
+    // The held streams must not time out.
+    let config = NodeConfig { answer_limit: std::time::Duration::from_secs(120), ..NodeConfig::default() };
+    let (node, [first, second]) = leader_of_scripted(root.path(), config, &runtime);
     let core = node.node().core();
-    let before = node.engine().log_state().last;
-    // One peer is enough to lead. Holding the other before it has caught up would stall its replication.
-    let caught_up = |id| core.progress(id).matched == before.map(|last| last.index);
-    retry("both peers have caught up", || (caught_up(102) && caught_up(103)).then_some(()));
+    let catch_up = || {
+        let last = node.engine().log_state().last;
+        let has = |id| core.progress(id).matched == last.map(|last| last.index);
+        retry("both peers have caught up", || (has(102) && has(103)).then_some(()));
+        last
+    };
+    catch_up();
+    // Holding one of openraft's probes would stall replication. After this write, both streams are past probing.
+    node.put("warm", b"up").expect("it leads");
+    let before = catch_up();
     first.hold();
     second.hold();
     let client = node.node().clone();
@@ -64,6 +72,9 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     node.on(async {
         assert!(poll!(&mut read).is_pending());
         assert!(poll!(&mut openrafts).is_pending());
+        core.raft.with_raft_state(|_| ()).await.expect("the core runs");
+        // This poll starts the quorum round.
+        assert!(poll!(&mut read).is_pending());
     });
     // The first peer's old response commits the entry. The second peer receives a commit note, and only then does its
     // old response arrive.
@@ -77,7 +88,7 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     assert!(node.on(async { (&mut read).now_or_never() }).is_none(), "no probe has been answered since the read began");
     // A response to a later probe confirms the read.
     second.let_heartbeats();
-    assert_eq!(node.on(read), Ok(before.expect("its own first entry")));
+    assert_eq!(node.on(read), Ok(before.expect("the warm-up write")));
 }
 
 /// With the fault, the leader returns a read index although no peer responds.

@@ -79,7 +79,7 @@ pub fn program() -> String {
 /// Converts a path to an absolute one, quoted for a shell if necessary.
 pub fn shell_path(path: &Path) -> String {
     let path = std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
-    let plain = path.chars().all(|char| char.is_alphanumeric() || "/._-".contains(char));
+    let plain = path.chars().all(|char| char.is_alphanumeric() || "/._-@+,:%".contains(char));
     if plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 

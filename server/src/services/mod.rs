@@ -2,20 +2,22 @@
 //!
 //! A request passes `admission.rs` and then the file of its service, which calls [`Node`]. [`status`] converts errors.
 //!
-//! - Messages are limited to [`MAX_MESSAGE_BYTES`]. The transport rejects a longer message before reading it.
+//! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Watch` and `Backup` to 4 MiB. The transport
+//!   rejects a longer message before reading it.
 //! - Health is SERVING only while the node is ready and reaches a quorum.
 //! - No reference to a mapped page is held across an await: responses are copied first.
 //!
 //! # Adding a gRPC call
 //!
 //! 1. Declare the call and its messages in a `.proto` file of the `proto` crate. The build generates the trait method.
+//!    List a new file in `proto/build.rs`. Other programs may implement a released service's trait, so a call that is
+//!    added to one needs a default body, as that script gives `Raft::meet`. A new service needs none.
 //! 2. Implement the method in the file of its service, such as `kv.rs` or `cluster.rs`. Logic that involves the log or
 //!    the membership belongs in a method of [`Node`]. Use `on_leader!` in `cluster.rs` for a call that only the leader
 //!    can run, and `read_pool::run` for a read that may wait for the disk.
 //! 3. Convert errors with [`status`], so that the client learns whether anything was committed.
 //! 4. For a new service, also add it to [`routes`] and to `HEALTH_NAMES` in `health.rs`. If it serves application data,
-//!    add it to `DATA_SERVICES` in `admission.rs`. Prefer a new service when other programs implement the existing
-//!    trait.
+//!    add it to `DATA_SERVICES` in `admission.rs`.
 //! 5. Add a method to the `client` crate, a command to `cli/` if operators need one, and a test to `server/tests/`.
 
 pub(crate) mod admission;

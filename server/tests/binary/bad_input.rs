@@ -80,8 +80,9 @@ fn a_first_start_without_the_required_flags_creates_nothing() {
     refused(&["serve", "--dir", at, "--bootstrap", "--name", "n1"], FAILED, &["--listen is missing"]);
     let everywhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "0.0.0.0:0"];
     refused(&everywhere, FAILED, &["--advertise"]);
-    let nowhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "no.such.host.invalid:1"];
-    refused(&nowhere, FAILED, &["no.such.host.invalid"]);
+    // The resolver rejects an empty label without sending a query.
+    let nowhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "no..host.invalid:1"];
+    refused(&nowhere, FAILED, &["no..host.invalid"]);
     let unused = free_address();
     let join =
         ["serve", "--dir", at, "--name", "n1", "--listen", "127.0.0.1:0", "--join", &unused, "--join-wait-s", "0"];

@@ -9,7 +9,7 @@ use super::operation::{Change, Operation, Range};
 
 const PLAIN_TREES: [&str; 4] = ["a", "b", "cities", "$system"];
 const MULTI_TREES: [&str; 3] = ["tags", "words", "$links"];
-/// Value lengths just below those at which a value moves out of its leaf or needs another page, and some short ones.
+/// Boundary lengths of values: very short, nearly too long for a leaf, and nearly one or two full pages.
 const EDGE_LENGTHS: [u32; 8] = [0, 1, 8, 100, 1_700, 2_020, 8_170, 16_300];
 
 /// A key for a plain tree. Keys have 1 to 2,048 bytes, and many share a long prefix.
@@ -74,7 +74,7 @@ impl Generator<'_> {
             }
             _ => {
                 let value = self.value();
-                // The keys of a run share a prefix. Its size is limited, so that it usually fits a frame.
+                // The keys of a run share a prefix. The run is short enough to fit a frame, usually.
                 let longest_run = (24_000 / (key(number).len() + value.len())).clamp(1, 255) as u32;
                 let count = if self.one_in(16) { 1 + self.below(longest_run) } else { 1 };
                 let puts = (0..count).map(|step| Change::Put(key(number + 6 * step), value.clone()));

@@ -6,6 +6,7 @@ use std::ops::RangeBounds;
 
 use calamus_client::{Change, FailureKind, Guard, KeyRange, Op, OpResult, Scan, Txn, WatchFrom};
 use calamus_engine::MAX_KEY_BYTES;
+use calamus_tests::acknowledged::Ledger;
 use futures::TryStreamExt;
 
 async fn keys(scan: Scan) -> Vec<Vec<u8>> {
@@ -36,7 +37,7 @@ async fn ranges_select_the_same_keys_as_in_rust() {
     assert_eq!(keys(tree.scan(..="a").reverse().limit(1)).await, [b"a"]);
     assert_eq!(tree.delete_range(.."").finish().await, Ok(0));
     assert_eq!(tree.delete_range(&stored[1]..&stored[3]).finish().await, Ok(2));
-    cluster.abandon();
+    cluster.close(&Ledger::default()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,5 +70,5 @@ async fn operations_have_results_and_changes() {
     assert_eq!((done.guards_held, done.position(), done.result(0)), (false, None, Some(OpResult::Get(None))));
     assert!(matches!(&client.list_trees().await.unwrap()[..], [tree] if tree.name == "u" && tree.entries == 1));
     assert_eq!(client.tree("u").put("", "v").await.unwrap_err().failure().kind(), FailureKind::InvalidRequest);
-    cluster.abandon();
+    cluster.close(&Ledger::default()).await;
 }

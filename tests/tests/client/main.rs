@@ -12,6 +12,7 @@ mod released;
 
 use std::collections::BTreeSet;
 
+use calamus_tests::acknowledged::Ledger;
 use calamus_tests::cluster::{Cluster, Setup};
 
 async fn start() -> Cluster {
@@ -24,14 +25,14 @@ async fn the_examples_run() {
     examples::basics::run(cluster.address(0)).await.unwrap();
     examples::transfer::run(cluster.address(1)).await.unwrap();
     examples::mirror::run(cluster.address(2)).await.unwrap();
-    cluster.abandon();
+    cluster.close(&Ledger::default()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_for_the_released_api_runs() {
     let cluster = start().await;
     released::run(cluster.address(0)).await.unwrap();
-    cluster.abandon();
+    cluster.close(&Ledger::default()).await;
 }
 
 /// Every RPC, field and enum value of a protocol, qualified by its package and its enclosing blocks.

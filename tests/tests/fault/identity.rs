@@ -5,7 +5,7 @@ use calamus_tests::acknowledged::{DOCUMENTS, Ledger};
 use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::{LIMIT, until};
 
-use super::planted::differs;
+use super::fail_points::differs;
 use super::setup;
 
 const WRITES: usize = 50;

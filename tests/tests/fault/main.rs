@@ -5,14 +5,14 @@
 mod damage;
 mod directories;
 mod exactly_once;
+mod fail_points;
+mod fail_points_consensus;
 mod freeze;
 mod full_disk;
 mod grow;
 mod identity;
 mod kill;
 mod lost_majority;
-mod planted;
-mod planted_consensus;
 mod reach;
 mod rejoin;
 mod rollback;

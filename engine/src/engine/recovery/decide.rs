@@ -1,4 +1,7 @@
 //! The decision table of recovery.
+//!
+//! Opening a directory (`engine/open.rs`) observes the checkpoint and target in `node.meta`, and the extent of the
+//! journal. [`decide`] maps them to one action, such as finishing an interrupted checkpoint, or to a kind of damage.
 
 use calamus_disk::ids::{LogId, LogIndex};
 

@@ -1,4 +1,7 @@
 //! Replays the journal over the data file. Recovery, seeding, restore and the offline check share this code.
+//!
+//! Up to the checkpoint's target the replay is *blind*: the file may hold old, new and torn pages, so nothing can be
+//! verified on the way. Diffs set bytes, so the result is the same for any such mixture. Pages are verified at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -184,6 +184,10 @@ impl<'a, S: PageSource + ?Sized> Iterator for Entries<'a, S> {
     fn next(&mut self) -> Option<Self::Item> {
         self.step(true)
     }
+
+    fn last(mut self) -> Option<Self::Item> {
+        self.next_back()
+    }
 }
 
 impl<S: PageSource + ?Sized> DoubleEndedIterator for Entries<'_, S> {

@@ -11,8 +11,8 @@
 //!    the next. At the first outcome other than *applied*, the merger drops all staged state. It waits for the
 //!    remaining outcomes and a quorum round, then restarts from the applied state.
 //! 3. **The first batch of a chain is proposed alone.** An earlier proposal with an unknown outcome may still commit,
-//!    under the same txn ids. A second batch would then build on the wrong transaction with the right id. Once the
-//!    first batch is applied or void, all earlier entries are decided.
+//!    under the same txn ids. A second batch would then build on the wrong transaction with the right id, and only its
+//!    base digest would void it. Once the first batch is applied or void, all earlier entries are decided.
 //! 4. **Outcomes are never guessed.** *Applied* means committed. A *refused* record was never appended, and a *void*
 //!    record deterministically changed nothing on any node, so both mean not committed. Everything else, including a
 //!    timeout, is unknown.

@@ -24,6 +24,9 @@ pub fn write_header(out: &mut impl Write) -> io::Result<()> {
 pub fn write(out: &mut impl Write, args: &JournalArgs, frame: &Frame, position: JournalPosition) -> io::Result<()> {
     let record = (frame.kind() == FrameKind::Record).then(|| Record::decode(frame.payload().bytes()));
     if args.json {
+        if let Some(Err(error)) = &record {
+            eprintln!("calamus: frame {}: {error}", frame.log_id());
+        }
         return writeln!(out, "{}", to_json(args, frame, position, record.and_then(Result::ok)));
     }
     let committed = table::or_dash(frame.commit());
