@@ -2,7 +2,7 @@
 
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
 
-use crate::tree::btree::test_store::TestStore;
+use crate::tree::btree::rig_test::TestStore;
 use crate::tree::btree::{PageSource, PageStore, TreeState, insert};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, PageKind, checksum};

@@ -31,7 +31,7 @@ use crate::tree::btree::{PageRef, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
 
-/// Why a directory could not be created or opened. The directory is unchanged.
+/// Why a directory could not be created or opened. Recovery may already have written to the directory.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {

@@ -111,6 +111,10 @@ pub struct LogEnd {
     pub chain: u64,
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `LogEnd`")]
+pub type LogStart = LogEnd;
+
 impl LogEnd {
     /// The end of an empty log.
     pub const EMPTY: Self = Self { previous: None, chain: CHAIN_START };

@@ -5,7 +5,7 @@
 //! - Frames are stored in log order. A frame's chain value covers the whole history before it.
 //! - [`Journal::append`] only queues. Queued frames are readable at once, from memory.
 //! - The writer stores all queued frames as one *group*, with one positioned write and one sync. Callbacks run after
-//!   the sync, in queue order.
+//!   the sync, in queue order. Starting a new segment also costs a rename and a directory sync.
 //! - A truncation ([`Journal::cut_after`]) is durable before its callback runs. Truncated frames never reappear.
 //! - Only segments below the purge point are recycled.
 //! - A write that fails for lack of space, file handles or memory is retried (see [`crate::space`]).
@@ -200,8 +200,8 @@ impl Default for JournalOptions {
 }
 
 #[doc(hidden)]
-#[deprecated(note = "use `LogEnd`")]
-pub type LogStart = LogEnd;
+#[allow(deprecated)]
+pub use format::LogStart;
 
 #[doc(hidden)]
 #[deprecated(note = "use `JournalDamage`")]

@@ -1,4 +1,4 @@
-//! Lock-free tables indexed by page number: expected checktable, sets of pages, and recent verifications.
+//! Lock-free tables indexed by page number: expected checksums, sets of pages, and recent verifications.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,13 +84,13 @@ impl PageChecksums {
         }
     }
 
-    /// The digest of the first `page_count` pages, and up to `most` of the pages whose checksum is unknown.
-    pub(crate) fn digest(&self, page_count: u32, most: usize) -> (Digest, Vec<PageNumber>) {
+    /// The digest of the first `page_count` pages, and at most `limit` pages whose checksum is unknown.
+    pub(crate) fn digest(&self, page_count: u32, limit: usize) -> (Digest, Vec<PageNumber>) {
         let (mut digest, mut unknown) = (Digest::default(), Vec::new());
         for number in (0..page_count).map(PageNumber) {
             match self.get(number) {
                 Some(checksum) => digest = digest.replace(number, 0, checksum),
-                None if unknown.len() < most => unknown.push(number),
+                None if unknown.len() < limit => unknown.push(number),
                 None => break,
             }
         }
@@ -145,7 +145,7 @@ impl PageBits {
 }
 
 const PERIOD_MILLIS: u128 = 8;
-/// Pages that share a slot are only verified more often.
+/// A collision costs only an extra verification.
 const SLOTS: usize = 1024;
 
 /// The mapped pages that were verified in the current period.
@@ -155,7 +155,7 @@ const SLOTS: usize = 1024;
 /// [`PERIOD_MILLIS`]. A page in use stays cached that long, and rechecking hot pages costs little.
 pub(super) struct Recheck {
     began: Instant,
-    /// The period, counted from 1, in the upper half of each, and the page number in the lower.
+    /// Each slot holds `period << 32 | page`. Periods count from 1.
     slots: Box<[AtomicU64]>,
 }
 

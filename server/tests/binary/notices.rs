@@ -29,7 +29,7 @@ fn endpoints_of_two_clusters_are_refused() {
     let temp = tempfile::tempdir().unwrap();
     let nodes = ["a", "b"].map(|name| Node::bootstrap(&temp.path().join(name), name));
     let both = format!("{},{}", nodes[0].address, nodes[1].address);
-    // Retry, because the command does not wait for a slow node.
+    // Retry: the mismatch shows only if both nodes answer in time.
     let refused = wait_for("both answer in time", || {
         Some(run(&["trees", "--endpoints", &both])).filter(|output| !output.status.success())
     });

@@ -9,6 +9,7 @@ mod examples {
     pub mod transfer;
 }
 mod released;
+mod released_paths;
 
 use std::collections::BTreeSet;
 

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::node::BODY_BYTES;
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{TreeState, insert, remove};
 
 /// The percentages of removals and of inserts. All other operations replace a value.

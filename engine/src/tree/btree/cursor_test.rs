@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use calamus_disk::ids::{PageNumber, TxnId};
 use parking_lot::Mutex;
 
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{Cursor, PageRef, PageSource, ReadError, TreeState, insert};
 use crate::tree::page::Page;
 

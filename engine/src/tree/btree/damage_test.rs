@@ -9,7 +9,7 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{
     Cursor, MAX_HEIGHT, PageSource, PageStore, ReadError, TreeState, destroy, get, insert, locate, remove, remove_range,
 };

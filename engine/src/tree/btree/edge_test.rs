@@ -3,7 +3,7 @@
 use calamus_disk::ids::TxnId;
 use proptest::prelude::*;
 
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{Appended, Edge, TreeState, append, get, insert, insert_with_last_leaf, remove};
 
 #[derive(Clone, Debug)]

@@ -60,9 +60,9 @@ mod node_test;
 #[cfg(test)]
 mod range_test;
 #[cfg(test)]
-mod shape_test;
+pub(crate) mod rig_test;
 #[cfg(test)]
-pub(crate) mod test_store;
+mod shape_test;
 
 use std::ops::Deref;
 use std::path::Path;

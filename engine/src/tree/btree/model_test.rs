@@ -9,7 +9,7 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use proptest::prelude::*;
 
 use super::overflow::fill_run;
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{
     Cursor, MAX_KEY_BYTES, PageSource, PageStore, SettleLimits, SettlePlace, SplitPolicy, TreeState, ValueLocation,
     destroy, get, insert, locate, remove, remove_range, reserve, settle_leaf,

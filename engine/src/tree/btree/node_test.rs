@@ -4,7 +4,7 @@ use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{self, Cell};
 use super::node::{CellPayload, Node, separator};
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{PageSource, TreeState, insert, remove};
 use crate::tree::page::{PAGE_BYTES, Page};
 

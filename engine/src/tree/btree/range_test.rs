@@ -6,7 +6,7 @@ use std::ops::Bound;
 use calamus_disk::ids::{PageNumber, TxnId};
 use proptest::prelude::*;
 
-use super::test_store::TestStore;
+use super::rig_test::TestStore;
 use super::{PageRef, PageSource, Range, ReadError, TreeState, count_range, insert, prefix_end};
 
 type RangeModel = BTreeMap<Vec<u8>, usize>;

@@ -6,7 +6,7 @@ use calamus_disk::ids::TxnId;
 use proptest::prelude::*;
 
 use super::{Keys, ValuesCursor, add};
-use crate::tree::btree::test_store::TestStore;
+use crate::tree::btree::rig_test::TestStore;
 use crate::tree::btree::{ReadError, TreeKind, TreeState};
 
 /// A key whose values are every third number below `count`, between two other keys.

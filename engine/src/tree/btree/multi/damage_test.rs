@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use super::read::place_of;
 use super::{Keys, ValuesCursor, add, contains, count_values, remove_value};
 use crate::tree::btree::node::{LEAF_CELL_HEADER_BYTES, Node};
-use crate::tree::btree::test_store::TestStore;
+use crate::tree::btree::rig_test::TestStore;
 use crate::tree::btree::{MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, destroy, remove};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, PageKind, checksum};
 

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::payload::Values;
 use super::read::place_of;
 use super::{add, contains, count_values, remove_value, remove_values};
-use crate::tree::btree::test_store::TestStore;
+use crate::tree::btree::rig_test::TestStore;
 use crate::tree::btree::{
     MAX_KEY_BYTES, ReadError, SettleLimits, SettlePlace, SplitPolicy, TreeKind, TreeState, count_range, destroy, get,
     remove, remove_range, settle_leaf,

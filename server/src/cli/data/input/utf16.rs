@@ -23,7 +23,7 @@ impl<R: Read> Utf16<R> {
         let count = self.input.read(&mut chunk)?;
         let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("it is invalid UTF-16: {what}"));
         if count == 0 {
-            // Ignore one trailing byte: it comes from a line break that was appended as ASCII.
+            // Ignore one trailing byte, usually a line break appended as ASCII. The parser reports a cut document.
             let left = std::mem::take(&mut self.rest);
             return if left.len() < 2 { Ok(false) } else { Err(bad("it ends within a character")) };
         }
