@@ -16,7 +16,7 @@
 //!
 //! After writing, replay and sync, every page is read back from the disk itself. Each page must match its checksum, and
 //! all pages together must match the digest of the last record. This detects:
-//! - a page that was wrong at the source or changed in the backup, even if the backup's checkdigests were recomputed;
+//! - a page that was wrong at the source or changed in the backup, even if the backup's checksums were recomputed;
 //! - frames from another history;
 //! - lost, short and misdirected writes, whether caused by a bug or by the disk.
 //!

@@ -14,7 +14,7 @@ use crate::history::{Outcome, TxnId};
 /// Checks that the known txn ids agree with the order.
 ///
 /// # Errors
-/// The first two transactions ownersse ids do not.
+/// The first two transactions whose ids do not.
 pub(super) fn check(facts: &Facts<'_>, versions: &Versions, graph: &Graph) -> Result<(), Anomaly> {
     let ids = Ids { facts };
     ids.check_unique()?;
