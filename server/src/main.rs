@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+// A request makes many small allocations; the system's allocator takes a tenth of a busy node's time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     calamus_server::cli::main()
 }
