@@ -8,8 +8,8 @@
 //! | descriptor of a new connection | action |
 //! | --- | --- |
 //! | below the reserved range | accept it |
-//! | in the reserved range | accept it, and close the connection that has been idle longest |
-//! | the same, but no connection is idle | accept it for peers and operators; reject `Kv` and `Watch` requests on it |
+//! | in the reserved range | close the connection that has been idle longest, and take over its descriptor |
+//! | the same, but no connection is idle | accept it for peers and operators; reject data requests on it |
 //! | close to the limit | close it |
 //!
 //! The node never closes a connection from a peer or one with a request in flight, including a watch. A client whose
@@ -22,7 +22,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -175,19 +175,35 @@ impl Connections {
     }
 
     /// Admits a connection if a descriptor can be spared for it.
-    async fn admit(self: &Arc<Self>, stream: TcpStream) -> Option<Socket> {
-        let number = u64::try_from(stream.as_raw_fd()).unwrap_or(0);
+    async fn admit(self: &Arc<Self>, mut stream: TcpStream) -> Option<Socket> {
         let mut has_capacity = true;
-        if number >= self.reserved_from {
+        if descriptor(&stream) >= self.reserved_from {
             has_capacity = self.close_idle(&"the limit of open files is near");
-            // Let the closed connections release their descriptors before the next accept.
-            tokio::task::yield_now().await;
+            if has_capacity && let Some(moved) = self.unreserved_copy(&stream).await {
+                stream = moved;
+            }
         }
-        if number >= self.closed_from {
+        if descriptor(&stream) >= self.closed_from {
             return None;
         }
         let _ = stream.set_nodelay(true);
         Some(Socket { stream, connection: self.add(!has_capacity) })
+    }
+
+    /// Duplicates `stream` onto a descriptor that a closing connection releases, waiting a few milliseconds at most.
+    ///
+    /// If the stream kept its reserved descriptor, later connections would take the released ones, and a flood would
+    /// fill the reserved range.
+    async fn unreserved_copy(&self, stream: &TcpStream) -> Option<TcpStream> {
+        tokio::task::yield_now().await;
+        for _ in 0..5 {
+            let copy = stream.as_fd().try_clone_to_owned().ok().filter(|copy| descriptor(copy) < self.reserved_from);
+            if let Some(copy) = copy {
+                return TcpStream::from_std(copy.into()).ok();
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        None
     }
 
     /// Closes the longest-idle connection, plus one per hundred open connections. Returns whether any was idle.
@@ -231,6 +247,10 @@ impl Connections {
         open.by_id.insert(connection.id, Arc::clone(&connection));
         connection
     }
+}
+
+fn descriptor(file: &impl AsRawFd) -> u64 {
+    u64::try_from(file.as_raw_fd()).unwrap_or(0)
 }
 
 impl Connection {

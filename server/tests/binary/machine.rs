@@ -67,6 +67,11 @@ fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
         let status = run(&["cluster", "status", "--endpoints", &node.address]);
         assert_eq!(status.status.code(), Some(0), "{}", stderr(&status));
     }
+    for newest in idle.iter_mut().rev().take(20) {
+        newest.set_nonblocking(true).unwrap();
+        let read = std::io::copy(newest, &mut std::io::sink()).map_err(|error| error.kind());
+        assert_eq!(read, Err(std::io::ErrorKind::WouldBlock), "a new connection was closed in place of an old one");
+    }
     let said =
         wait_for("the warning", || Some(node.process.read_log()).filter(|log| log.contains("too many connections")));
     assert_eq!(said.matches("too many connections").count(), 1, "{said}");
