@@ -158,7 +158,7 @@ fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, committed: &[bool]) {
             last.retain(|(ended, _)| *ended > invoked);
             last.push((moment, number));
         } else {
-            // The key is a placeholder.
+            // A real-time edge belongs to no key.
             let edge = |from| Edge { from, to: number, kind: kinds::REAL_TIME, key: Key(0) };
             edges.extend(last.iter().map(|(_, from)| edge(*from)));
         }

@@ -76,7 +76,7 @@ impl Filling {
         Ok(Self { content: Content::Receiver(Box::new(receiver)), received: 0, total: 0, fed_by: BTreeSet::new() })
     }
 
-    /// An empty placeholder.
+    /// A value that holds no received data.
     pub(crate) fn gone() -> Self {
         Self { content: Content::Gone, received: 0, total: 0, fed_by: BTreeSet::new() }
     }
