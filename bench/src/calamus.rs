@@ -1,5 +1,5 @@
 //! A cluster of `calamus serve` processes. As with etcd, the load uses the generated gRPC client, so no retry hides an
-//! error.
+//! error. [`SharedClient`] uses the client crate instead.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use calamus_client::{Client, Options, Txn};
+use calamus_client::{Change, Client, Options, ReadFrom, Txn, WatchFrom};
 use calamus_harness::serve::SERVE;
 use calamus_harness::{Cluster, LIMIT, Plan};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Consistency, GetRequest, NodeStatus, Operation, Put, Role, TxnRequest};
+use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::watchers::{Inbox, Watchable};
 use crate::workload::Target;
 
 /// Connections to the leader that puts share.
@@ -41,12 +43,20 @@ pub struct Connections {
     pub all: Vec<Channel>,
 }
 
+/// Plans three nodes on real disks with the default settings, unless the caller's environment overrides them.
+pub fn plan(binary: &Path, dir: &Path) -> Plan {
+    let environment = std::env::vars().filter(|(name, _)| name.starts_with("CALAMUS_")).collect();
+    Plan { environment, within: Some(dir.to_owned()), ..Plan::new(binary, SERVE) }
+}
+
 impl Calamus {
     /// Starts the nodes and waits until all are voters.
     pub async fn start(binary: &Path, dir: &Path, nodes: usize) -> anyhow::Result<Calamus> {
-        // Measure on real disks with the default settings, unless the caller's environment overrides them.
-        let environment = std::env::vars().filter(|(name, _)| name.starts_with("CALAMUS_")).collect();
-        let plan = Plan { nodes, environment, within: Some(dir.to_owned()), ..Plan::new(binary, SERVE) };
+        Calamus::form(Plan { nodes, ..plan(binary, dir) }).await
+    }
+
+    /// Starts the planned nodes and waits until all are voters.
+    pub async fn form(plan: Plan) -> anyhow::Result<Calamus> {
         let mut cluster = Cluster::new(plan)?;
         cluster.form().await?;
         let client = cluster.client(Options::default()).await?;
@@ -67,6 +77,11 @@ impl Calamus {
         }
         *self.connections.write().expect("the lock is not poisoned") = Arc::new(Connections { leader, all });
         Ok(())
+    }
+
+    /// A target whose clients all share one [`Client`] with the default options.
+    pub fn shared(&self) -> Arc<SharedClient> {
+        Arc::new(SharedClient(self.client.clone()))
     }
 
     /// Each node's own view.
@@ -146,6 +161,57 @@ impl Target for Calamus {
         let channel = connections.all[client % connections.all.len()].clone();
         let answer = kv(channel).get(get_request(key)).await?.into_inner();
         Ok(answer.entry.map(|entry| entry.value.len()))
+    }
+}
+
+impl Watchable for Calamus {
+    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+        let client = self.cluster.client(Options { read_from: ReadFrom::Spread, ..Options::default() }).await?;
+        let mut watchers = JoinSet::new();
+        let mut from = WatchFrom::Now;
+        for _ in 0..count {
+            let (mut watch, mut inbox) = (client.watch_all(from), inbox.clone());
+            // The first event confirms that the watch is established.
+            watch.next_event().await?;
+            from = WatchFrom::After(watch.position().context("the watch has no position")?.clone());
+            watchers.spawn(async move {
+                while !inbox.complete {
+                    for (_, change) in watch.next().await?.changes() {
+                        if let Change::Put { value, .. } = change {
+                            inbox.receive(&value);
+                        }
+                    }
+                }
+                Ok(inbox)
+            });
+        }
+        Ok(watchers)
+    }
+}
+
+/// Sends all calls through one [`Client`], which streams concurrent calls. A retried transaction counts as an error.
+/// The client does not report retries of reads, so those show only as latency.
+pub struct SharedClient(pub Client);
+
+impl SharedClient {
+    async fn commit(&self, txn: Txn) -> anyhow::Result<()> {
+        let attempts = self.0.txn(txn).await?.attempts;
+        ensure!(attempts == 1, "a transaction took {attempts} attempts");
+        Ok(())
+    }
+}
+
+impl Target for SharedClient {
+    async fn put(&self, _: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
+        self.commit(Txn::new().put(TREE, key, value)).await
+    }
+
+    async fn put_many(&self, _: usize, puts: Vec<(Bytes, Bytes)>) -> anyhow::Result<()> {
+        self.commit(puts.into_iter().fold(Txn::new(), |txn, (key, value)| txn.put(TREE, key, value))).await
+    }
+
+    async fn get(&self, _: usize, key: Bytes) -> anyhow::Result<Option<usize>> {
+        Ok(self.0.get(TREE, key).await?.map(|entry| entry.value.len()))
     }
 }
 

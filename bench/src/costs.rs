@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::Common;
 use crate::calamus::{self, Calamus, TREE, kv, put_request};
-use crate::workload::{Target, WORKLOADS, Workload, WorkloadResult};
+use crate::report::median;
+use crate::workload::{PUTS, Target, Workload, WorkloadResult};
 
 /// The timeout for watchers to catch up after the load stops.
 const CATCH_UP: Duration = Duration::from_secs(60);
@@ -148,9 +149,7 @@ struct ModeResult {
 
 impl ModeResult {
     fn median_rate(&self) -> f64 {
-        let mut rates = self.rates.clone();
-        rates.sort_by(f64::total_cmp);
-        rates[rates.len() / 2]
+        median(self.rates.clone())
     }
 }
 
@@ -159,7 +158,7 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
     let dir = args.common.temp_dir()?;
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let calamus = Arc::new(Calamus::start(&binary, dir.path(), 3).await?);
-    let workload = WORKLOADS[1];
+    let workload = PUTS;
     let modes =
         [Mode::Plain, Mode::InSessions].into_iter().chain(args.watchers.iter().map(|count| Mode::Watched(*count)));
     let empty = |mode| ModeResult { mode, measured: WorkloadResult::new(), rates: Vec::new(), events: 0 };

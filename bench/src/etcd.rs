@@ -7,13 +7,16 @@ use std::path::Path;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use calamus_harness::Node;
 use calamus_harness::ports::free_address;
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
 use tonic::transport::Channel;
 
 use crate::calamus::{Connections, LEADER_CONNECTIONS, NODE_CONNECTIONS, connect};
+use crate::watchers::{Inbox, Watchable};
 use crate::workload::Target;
 
 /// Generated messages and clients.
@@ -25,7 +28,11 @@ mod etcdserverpb {
 use etcdserverpb::cluster_client::ClusterClient;
 use etcdserverpb::kv_client::KvClient;
 use etcdserverpb::maintenance_client::MaintenanceClient;
-use etcdserverpb::{MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse};
+use etcdserverpb::watch_client::WatchClient;
+use etcdserverpb::{
+    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse,
+    TxnRequest, WatchCreateRequest, WatchRequest,
+};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const QUOTA_BYTES: u64 = 16 << 30;
@@ -115,6 +122,11 @@ impl Etcd {
         Ok(())
     }
 
+    fn leader_kv(&self, client: usize) -> KvClient<Channel> {
+        let connections = self.connections();
+        KvClient::new(connections.leader[client % connections.leader.len()].clone())
+    }
+
     fn connections(&self) -> Arc<Connections> {
         self.connections.read().expect("the lock is not poisoned").clone()
     }
@@ -144,9 +156,14 @@ async fn get(channel: Channel, request: RangeRequest) -> anyhow::Result<Option<u
 
 impl Target for Etcd {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
-        let connections = self.connections();
-        let channel = connections.leader[client % connections.leader.len()].clone();
-        KvClient::new(channel).put(PutRequest { key, value }).await?;
+        self.leader_kv(client).put(PutRequest { key, value }).await?;
+        Ok(())
+    }
+
+    async fn put_many(&self, client: usize, puts: Vec<(Bytes, Bytes)>) -> anyhow::Result<()> {
+        let put = |(key, value)| RequestOp { request_put: Some(PutRequest { key, value }) };
+        let response = self.leader_kv(client).txn(TxnRequest { success: puts.into_iter().map(put).collect() }).await?;
+        ensure!(response.get_ref().succeeded, "etcd did not run the puts");
         Ok(())
     }
 
@@ -154,6 +171,31 @@ impl Target for Etcd {
         let connections = self.connections();
         let channel = connections.all[client % connections.all.len()].clone();
         get(channel, RangeRequest { key, serializable: false }).await
+    }
+}
+
+impl Watchable for Etcd {
+    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+        let mut watchers = JoinSet::new();
+        for member in self.cluster.members.iter().cycle().take(count) {
+            let channel = connect(member.address(), 1).await?.remove(0);
+            // A watch starts at the member's own state. A linearizable read brings that up to date.
+            get(channel.clone(), RangeRequest { key: "any".into(), serializable: false }).await?;
+            let create_request = Some(WatchCreateRequest { key: "\0".into(), range_end: "\0".into() });
+            let requests = tokio_stream::once(WatchRequest { create_request }).chain(tokio_stream::pending());
+            let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            let (mut responses, mut inbox) = (client.watch(requests).await?.into_inner(), inbox.clone());
+            ensure!(responses.message().await?.is_some_and(|first| first.created), "etcd did not create the watch");
+            watchers.spawn(async move {
+                while !inbox.complete {
+                    let response = responses.message().await?.filter(|response| !response.canceled);
+                    let events = response.context("etcd ended the watch")?.events;
+                    events.iter().flat_map(|event| &event.kv).for_each(|entry| inbox.receive(&entry.value));
+                }
+                Ok(inbox)
+            });
+        }
+        Ok(watchers)
     }
 }
 

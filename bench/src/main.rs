@@ -11,10 +11,11 @@
 //! costs      write overhead of sessions and watchers
 //! transfer   write stalls during leadership transfers
 //! workload   the load generator for all systems
+//! watchers   puts beside watchers that verify what they receive
 //! calamus    a Calamus cluster and its client
 //! etcd       an etcd cluster and its client
 //! process    resource usage of a process
-//! report     prints results, ratios and marks
+//! report     prints results and marks
 //! ```
 
 mod backup;
@@ -30,6 +31,7 @@ mod report;
 mod restart;
 mod space;
 mod transfer;
+mod watchers;
 mod workload;
 
 use std::path::PathBuf;

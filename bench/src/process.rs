@@ -19,6 +19,14 @@ pub struct Usage {
     pub written_bytes: u64,
 }
 
+impl Usage {
+    /// Adds the usage between two readings.
+    pub fn add_between(&mut self, before: &Usage, after: &Usage) {
+        self.cpu_seconds += after.cpu_seconds - before.cpu_seconds;
+        self.written_bytes += after.written_bytes.saturating_sub(before.written_bytes);
+    }
+}
+
 /// Returns the usage of a process since it started.
 pub fn usage(pid: u32) -> anyhow::Result<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
@@ -27,6 +35,37 @@ pub fn usage(pid: u32) -> anyhow::Result<Usage> {
         cpu_seconds: parse_cpu_seconds(&stat).with_context(|| format!("/proc/{pid}/stat cannot be parsed"))?,
         written_bytes: parse_field(&io, "write_bytes:").with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
     })
+}
+
+/// CPU seconds by thread id and name.
+#[derive(Clone, Debug, Default)]
+pub struct ThreadTimes(BTreeMap<(u32, String), f64>);
+
+impl ThreadTimes {
+    /// The times of the running threads of a process, since they started.
+    pub fn of(pid: u32) -> anyhow::Result<ThreadTimes> {
+        let thread = |entry: fs::DirEntry| {
+            let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+            let (id, name) = stat.rsplit_once(')')?.0.split_once(" (")?;
+            Some(((id.parse().ok()?, name.to_owned()), parse_cpu_seconds(&stat)?))
+        };
+        Ok(ThreadTimes(fs::read_dir(format!("/proc/{pid}/task"))?.flatten().filter_map(thread).collect()))
+    }
+
+    /// Adds the time that each thread used between two readings.
+    pub fn add_between(&mut self, before: &ThreadTimes, after: &ThreadTimes) {
+        for (thread, seconds) in &after.0 {
+            *self.0.entry(thread.clone()).or_default() += seconds - before.0.get(thread).unwrap_or(&0.0);
+        }
+    }
+
+    /// The name and seconds of each thread that used any time, the busiest first.
+    pub fn busiest(&self) -> Vec<(&str, f64)> {
+        let mut threads: Vec<_> = self.0.iter().map(|((_, name), seconds)| (name.as_str(), *seconds)).collect();
+        threads.retain(|(_, seconds)| *seconds > 0.0);
+        threads.sort_by(|one, other| other.1.total_cmp(&one.1));
+        threads
+    }
 }
 
 /// Anonymous memory of a process now, in bytes.

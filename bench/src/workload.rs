@@ -18,6 +18,10 @@ const DISTINCT_VALUES: usize = 64;
 /// A system under test. `client` selects the connection.
 pub trait Target: Send + Sync + 'static {
     fn put(&self, client: usize, key: Bytes, value: Bytes) -> impl Future<Output = anyhow::Result<()>> + Send;
+    /// One transaction that puts distinct keys.
+    fn put_many(&self, _client: usize, _puts: Vec<(Bytes, Bytes)>) -> impl Future<Output = anyhow::Result<()>> + Send {
+        async { anyhow::bail!("this target takes only single puts") }
+    }
     /// A linearizable read. Returns the value's length, or `None` if the key is missing.
     fn get(&self, client: usize, key: Bytes) -> impl Future<Output = anyhow::Result<Option<usize>>> + Send;
 }
@@ -25,6 +29,8 @@ pub trait Target: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     Put,
+    /// A transaction of this many puts. It counts as one operation.
+    PutMany(u64),
     Get,
 }
 
@@ -39,26 +45,9 @@ pub struct Workload {
     pub keys: u64,
 }
 
-/// The workloads, in the order they run.
-pub const WORKLOADS: [Workload; 5] = [
-    Workload { name: "put 256 B, 1 client", operation: Operation::Put, value_bytes: 256, clients: 1, keys: 100_000 },
-    Workload { name: "put 256 B, 64 clients", operation: Operation::Put, value_bytes: 256, clients: 64, keys: 100_000 },
-    Workload {
-        name: "put 256 B, 256 clients",
-        operation: Operation::Put,
-        value_bytes: 256,
-        clients: 256,
-        keys: 100_000,
-    },
-    Workload {
-        name: "put 64 KiB, 64 clients",
-        operation: Operation::Put,
-        value_bytes: 64 << 10,
-        clients: 64,
-        keys: 2_000,
-    },
-    Workload { name: "get 256 B, 64 clients", operation: Operation::Get, value_bytes: 256, clients: 64, keys: 10_000 },
-];
+/// The workload that the others vary.
+pub const PUTS: Workload =
+    Workload { name: "put 256 B, 64 clients", operation: Operation::Put, value_bytes: 256, clients: 64, keys: 100_000 };
 
 /// The latencies and errors of a workload.
 #[derive(Clone, Debug)]
@@ -66,6 +55,8 @@ pub struct WorkloadResult {
     /// Microseconds.
     pub latency: Histogram<u64>,
     pub seconds: f64,
+    /// Successful operations, including those outside the measured window.
+    pub answered: u64,
     pub errors: u64,
     pub first_error: Option<String>,
 }
@@ -73,12 +64,22 @@ pub struct WorkloadResult {
 impl WorkloadResult {
     pub fn new() -> WorkloadResult {
         let latency = Histogram::new(3).expect("three digits are allowed");
-        WorkloadResult { latency, seconds: 0.0, errors: 0, first_error: None }
+        WorkloadResult { latency, seconds: 0.0, answered: 0, errors: 0, first_error: None }
+    }
+
+    pub fn record(&mut self, latency: Duration) {
+        self.latency.record(latency.as_micros() as u64).expect("the histogram grows as needed");
+    }
+
+    pub fn record_error(&mut self, error: &anyhow::Error) {
+        self.errors += 1;
+        self.first_error.get_or_insert_with(|| format!("{error:#}"));
     }
 
     pub fn add(&mut self, other: &WorkloadResult) {
         self.latency.add(&other.latency).expect("the histograms are compatible");
         self.seconds += other.seconds;
+        self.answered += other.answered;
         self.errors += other.errors;
         self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
     }
@@ -95,14 +96,14 @@ impl WorkloadResult {
 
 impl Workload {
     /// Each operation and value size has its own key prefix, so puts never overwrite the keys that gets read.
-    fn key(&self, number: u64) -> Bytes {
+    fn prefix(&self) -> String {
         let kind = if self.operation == Operation::Get { "read" } else { "put" };
-        format!("{kind}-{}-{number:010}", self.value_bytes).into()
+        format!("{kind}-{}-", self.value_bytes)
     }
 
     /// Writes every key that will be read.
     pub async fn prepare<T: Target>(&self, target: &Arc<T>) -> anyhow::Result<()> {
-        if self.operation == Operation::Put {
+        if self.operation != Operation::Get {
             return Ok(());
         }
         let values = values(self.value_bytes);
@@ -112,7 +113,7 @@ impl Workload {
             tasks.spawn(async move {
                 for number in (client as u64..workload.keys).step_by(workload.clients) {
                     let value = values[number as usize % values.len()].clone();
-                    target.put(client, workload.key(number), value).await?;
+                    target.put(client, key(&workload.prefix(), number), value).await?;
                 }
                 anyhow::Ok(())
             });
@@ -153,31 +154,36 @@ async fn one_client<T: Target>(
     end: Instant,
 ) -> WorkloadResult {
     let mut measured = WorkloadResult::new();
+    let prefix = workload.prefix();
+    let any_key = |rng: &mut SmallRng| key(&prefix, rng.random_range(0..workload.keys));
+    let any_value = |rng: &mut SmallRng| values[rng.random_range(0..values.len())].clone();
     loop {
-        let key = workload.key(rng.random_range(0..workload.keys));
         let sent = Instant::now();
         if sent >= end {
             return measured;
         }
         let result = match workload.operation {
-            Operation::Put => target.put(client, key, values[rng.random_range(0..values.len())].clone()).await,
-            Operation::Get => match target.get(client, key).await {
+            Operation::Put => target.put(client, any_key(&mut rng), any_value(&mut rng)).await,
+            Operation::PutMany(count) => {
+                // The numbers differ modulo `count`, because etcd rejects a transaction that repeats a key.
+                let put =
+                    |nth| (key(&prefix, rng.random_range(0..workload.keys / count) * count + nth), any_value(&mut rng));
+                target.put_many(client, (0..count).map(put).collect()).await
+            }
+            Operation::Get => match target.get(client, any_key(&mut rng)).await {
                 Ok(Some(length)) if length == workload.value_bytes => Ok(()),
                 Ok(found) => Err(anyhow::anyhow!("a value of {found:?} bytes was read")),
                 Err(error) => Err(error),
             },
         };
         let answered = Instant::now();
+        measured.answered += u64::from(result.is_ok());
         match result {
             // Count every response within the window, even if its request started earlier.
-            Ok(()) if answered >= begin && answered < end => {
-                let micros = (answered - sent).as_micros() as u64;
-                measured.latency.record(micros).expect("the histogram grows as needed");
-            }
+            Ok(()) if answered >= begin && answered < end => measured.record(answered - sent),
             Ok(()) => {}
             Err(error) => {
-                measured.errors += 1;
-                measured.first_error.get_or_insert_with(|| format!("{error:#}"));
+                measured.record_error(&error);
                 // Avoid a busy loop when the system rejects requests.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -185,8 +191,18 @@ async fn one_client<T: Target>(
     }
 }
 
+/// The prefix and ten digits. `format!` would take CPU time from the nodes.
+pub fn key(prefix: &str, mut number: u64) -> Bytes {
+    let mut digits = [b'0'; 10];
+    for digit in digits.iter_mut().rev() {
+        *digit += (number % 10) as u8;
+        number /= 10;
+    }
+    [prefix.as_bytes(), &digits].concat().into()
+}
+
 /// Generates incompressible values.
-fn values(length: usize) -> Arc<Vec<Bytes>> {
+pub fn values(length: usize) -> Arc<Vec<Bytes>> {
     let mut rng = SmallRng::seed_from_u64(length as u64);
     let one = |_| {
         let mut value = vec![0; length];

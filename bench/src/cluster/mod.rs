@@ -1,0 +1,116 @@
+//! Runs the workloads on three nodes, alternating between Calamus and the systems that it is compared with.
+//!
+//! ```text
+//! rows      the workloads and their marks
+//! subject   measures one round on one system
+//! line      the results of one row on one system
+//! summary   ratios and marks
+//! ```
+
+mod line;
+mod rows;
+mod subject;
+mod summary;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+
+use crate::Common;
+use crate::calamus::{self, Calamus};
+use crate::etcd::Etcd;
+use line::Line;
+use rows::{ClusterRow, Goal, ROWS};
+use subject::{Subject, System};
+use summary::Summary;
+
+/// The names of the systems that marks refer to.
+const CALAMUS: &str = "calamus";
+const ETCD: &str = "etcd";
+/// Calamus with the writers of a row, but without its watchers.
+const UNWATCHED: &str = "unwatched";
+
+/// Options of `cluster`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ClusterArgs {
+    /// Also run each workload against these systems, in alternating runs.
+    #[arg(long, value_delimiter = ',', value_parser = [ETCD])]
+    vs: Vec<String>,
+    /// Also run each workload against a cluster of this other `calamus` binary.
+    #[arg(long, value_name = "BINARY")]
+    baseline: Option<PathBuf>,
+    /// Worker threads of each Calamus node. By default the node chooses.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
+    workers: Option<u8>,
+    /// Worker threads of each baseline node, if they differ from --workers.
+    #[arg(long, requires = "baseline", value_parser = clap::value_parser!(u8).range(1..=64))]
+    baseline_workers: Option<u8>,
+    /// Seconds per workload in each round.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: u64,
+    /// Number of rounds per workload and system.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Run only workloads whose name contains this text. Can be repeated.
+    #[arg(long, default_value = "")]
+    only: Vec<String>,
+    /// Skip Calamus, to test the benchmark itself.
+    #[arg(long, hide = true, requires = "vs")]
+    rival_only: bool,
+    /// Print JSON lines.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Runs the loads and prints lines, ratios and marks.
+pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
+    let chosen = |row: &ClusterRow| args.only.iter().any(|text| row.workload.name.contains(text));
+    ensure!(ROWS.iter().any(chosen), "--only matches none of {:?}", ROWS.map(|row| row.workload.name));
+    let dir = args.common.temp_dir()?;
+    let subjects = start(&args, dir.path()).await?;
+    let mut summary = Summary::new(args.json);
+    for row in ROWS.into_iter().filter(chosen) {
+        summary.row(&measure(&subjects, row, &args).await?);
+    }
+    summary.end(subjects.iter().find(|subject| subject.name == CALAMUS).map(Subject::peak_memory));
+    Ok(())
+}
+
+async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
+    let ours = (!args.rival_only).then_some((CALAMUS, args.common.binary.as_deref(), args.workers));
+    let baseline = args.baseline.as_deref().map(|path| ("baseline", Some(path), args.baseline_workers));
+    let mut subjects = Vec::new();
+    for (name, binary, workers) in ours.into_iter().chain(baseline) {
+        let mut plan = calamus::plan(&calamus::binary(binary)?, dir);
+        plan.flags.extend(workers.or(args.workers).map(|workers| format!("--workers={workers}")));
+        subjects.push(Subject::new(name, System::Calamus(Arc::new(Calamus::form(plan).await?))));
+    }
+    if args.vs.iter().any(|name| name == ETCD) {
+        subjects.push(Subject::new(ETCD, System::Etcd(Arc::new(Etcd::start(dir, 3, None).await?))));
+    }
+    Ok(subjects)
+}
+
+/// Runs all rounds of a row, and returns a line for each system.
+async fn measure(subjects: &[Subject], row: ClusterRow, args: &ClusterArgs) -> anyhow::Result<Vec<Line>> {
+    let mut turns = Vec::new();
+    for subject in subjects {
+        turns.push((subject, Line::new(subject.name, row)));
+        if subject.name == CALAMUS && matches!(row.goal, Some(Goal::Share(_))) {
+            turns.push((subject, Line::new(UNWATCHED, ClusterRow { watchers: 0, ..row })));
+        }
+    }
+    let count = turns.len();
+    for round in 0..args.rounds as usize {
+        // Rotate which system runs first, so that leftover background work affects all equally.
+        for turn in 0..count {
+            let (subject, line) = &mut turns[(round + turn) % count];
+            subject.measure(line, Duration::from_secs(args.seconds), round as u64 + 1).await?;
+        }
+    }
+    Ok(turns.into_iter().map(|(_, line)| line).collect())
+}
