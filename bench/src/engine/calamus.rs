@@ -17,7 +17,9 @@ pub struct CalamusStore {
 impl CalamusStore {
     pub fn open(dir: &Path, options: OpenOptions) -> Result<Self> {
         let mut engine = EngineOptions::default();
-        engine.version_bytes_limit = CACHE_BYTES;
+        if !options.little_memory {
+            engine.version_bytes_limit = CACHE_BYTES;
+        }
         if let Some(bytes) = options.checkpoint_bytes {
             engine.checkpoint_journal_bytes = bytes;
         }

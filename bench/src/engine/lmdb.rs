@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use heed::types::Bytes;
-use heed::{CompactionOption, Database, Env, EnvOpenOptions, PutFlags, RoTxn};
+use heed::{CompactionOption, Database, Env, EnvFlags, EnvOpenOptions, PutFlags, RoTxn};
 
 use super::store::{Entry, Snapshot, Store, TREE, touch};
 
@@ -18,12 +18,14 @@ pub struct Lmdb {
 }
 
 impl Lmdb {
-    pub fn open(dir: &Path) -> Result<Self> {
+    pub fn open(dir: &Path, read_ahead: bool) -> Result<Self> {
         let mut options = EnvOpenOptions::new();
         options.map_size(MAP_BYTES).max_dbs(1);
+        let flags = if read_ahead { EnvFlags::empty() } else { EnvFlags::NO_READ_AHEAD };
         #[expect(unsafe_code, reason = "heed has no safe open, because another process could change the mapped file")]
-        // SAFETY: the directory is private to this program, so no other program opens or changes the file.
-        let env = unsafe { options.open(dir)? };
+        // SAFETY: the directory is private to this program, so no other program opens or changes the file. The
+        // flag affects neither locks nor syncs.
+        let env = unsafe { options.flags(flags).open(dir)? };
         let mut txn = env.write_txn()?;
         let tree = env.create_database(&mut txn, Some(TREE))?;
         txn.commit()?;
@@ -42,7 +44,7 @@ impl Lmdb {
 /// Compacts the file. This orders its pages and empties the free list, which LMDB rewrites on every commit.
 pub fn compact(dir: &Path) -> Result<()> {
     let compacted = dir.join("compacted");
-    Lmdb::open(dir)?.env.copy_to_path(&compacted, CompactionOption::Enabled)?;
+    Lmdb::open(dir, true)?.env.copy_to_path(&compacted, CompactionOption::Enabled)?;
     Ok(std::fs::rename(compacted, dir.join("data.mdb"))?)
 }
 

@@ -11,15 +11,15 @@
 //! ```
 
 mod calamus;
-mod data;
-mod device;
+pub mod data;
+pub mod device;
 mod fjall;
 mod lmdb;
 mod redb;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 mod rows;
-mod store;
+pub mod store;
 mod window;
 
 use std::collections::BTreeMap;
@@ -48,6 +48,9 @@ pub struct EngineArgs {
     /// Engines to measure. Defaults to all.
     #[arg(long, value_delimiter = ',')]
     rivals: Vec<Rival>,
+    /// Also measure the engine of this other `calamus-bench`. It sets the marks for the bytes written.
+    #[arg(long, value_name = "BINARY")]
+    baseline: Option<PathBuf>,
     /// Number of rounds per row. Medians are reported.
     #[arg(long, default_value_t = 5)]
     rounds: u64,
@@ -76,7 +79,8 @@ pub fn run(args: EngineArgs) -> Result<()> {
     );
     let within = args.dir.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"));
     reject_tmpfs(&within)?;
-    let rivals = if args.rivals.is_empty() { Rival::value_variants().to_vec() } else { args.rivals.clone() };
+    let mut rivals = if args.rivals.is_empty() { Rival::value_variants().to_vec() } else { args.rivals.clone() };
+    rivals.extend(args.baseline.is_some().then_some(Rival::Baseline));
     let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(&within)?;
     let bench = Bench { args, rivals, dir, program: std::env::current_exe()? };
     let rows: Vec<Row> = ROWS.into_iter().filter(|row| bench.wants(row)).collect();
@@ -115,8 +119,12 @@ impl Bench {
 
     /// Runs a window or a fill in a child process and returns its output.
     fn child(&self, rival: Rival, dir: &Path, seed: u64, more: [&str; 2]) -> Result<String> {
-        let output = Command::new(&self.program)
-            .args(["engine-window", "--rival", rival.to_possible_value().context("unnamed engine")?.get_name()])
+        let (program, engine) = match &self.args.baseline {
+            Some(baseline) if rival == Rival::Baseline => (baseline, Rival::Calamus),
+            _ => (&self.program, rival),
+        };
+        let output = Command::new(program)
+            .args(["engine-window", "--rival", engine.to_possible_value().context("unnamed engine")?.get_name()])
             .arg("--dir")
             .arg(dir)
             .args(["--entries", &self.args.entries.to_string(), "--seconds", &self.args.seconds.to_string()])

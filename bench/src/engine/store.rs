@@ -54,17 +54,22 @@ pub fn touch(value: &[u8]) -> u64 {
 /// The page or block cache size for engines that have such a limit.
 pub const CACHE_BYTES: usize = 1 << 30;
 
-/// How to open Calamus.
+/// How to open an engine.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenOptions {
-    /// Journal bytes between checkpoints, or `None` for the default.
+    /// Calamus's journal bytes between checkpoints, or `None` for the default.
     pub checkpoint_bytes: Option<u64>,
+    /// The data may exceed the memory. Calamus then keeps its default limit on page versions, and LMDB does not read ahead.
+    pub little_memory: bool,
 }
 
 /// An engine that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Rival {
     Calamus,
+    /// Calamus in another build of this program.
+    #[value(skip)]
+    Baseline,
     /// LMDB on a freshly compacted file.
     Lmdb,
     /// LMDB after random overwrites, so that its free list is in use.
@@ -79,6 +84,7 @@ impl Rival {
     pub fn name(self) -> &'static str {
         match self {
             Self::Calamus => "calamus",
+            Self::Baseline => "baseline",
             Self::Lmdb => "lmdb",
             Self::LmdbAged => "lmdb-aged",
             Self::Redb => "redb",
@@ -92,8 +98,9 @@ impl Rival {
     pub fn open(self, dir: &Path, options: OpenOptions) -> Result<Box<dyn Store>> {
         std::fs::create_dir_all(dir)?;
         Ok(match self {
+            Self::Baseline => anyhow::bail!("only its own program can open the baseline"),
             Self::Calamus => Box::new(super::calamus::CalamusStore::open(dir, options)?),
-            Self::Lmdb | Self::LmdbAged => Box::new(super::lmdb::Lmdb::open(dir)?),
+            Self::Lmdb | Self::LmdbAged => Box::new(super::lmdb::Lmdb::open(dir, !options.little_memory)?),
             Self::Redb => Box::new(super::redb::Redb::open(dir)?),
             Self::Fjall => Box::new(super::fjall::Fjall::open(dir)?),
             #[cfg(feature = "rocksdb")]
@@ -105,7 +112,7 @@ impl Rival {
     pub fn data_bytes(self, dir: &Path) -> u64 {
         use crate::process::disk_usage;
         match self {
-            Self::Calamus => {
+            Self::Calamus | Self::Baseline => {
                 let kind = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 disk_usage(dir, kind).get("data").copied().unwrap_or(0)
             }

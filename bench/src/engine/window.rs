@@ -97,7 +97,7 @@ pub fn run(args: &WindowArgs) -> Result<()> {
             _ => CHECKPOINT_BYTES,
         }),
     };
-    let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes })?;
+    let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes, little_memory: false })?;
     let window = Window { args, row, store: &*store, entries: (args.entries / row.dataset.share).max(1) };
     let measured = match row.work {
         Work::Put { threads, batch } => window.put(threads, batch)?,
@@ -111,7 +111,7 @@ pub fn run(args: &WindowArgs) -> Result<()> {
 
 /// Loads a data set in random key order. For aged LMDB, then overwrites random entries.
 fn fill(args: &WindowArgs, dataset: Dataset) -> Result<()> {
-    let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes: None })?;
+    let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes: None, little_memory: false })?;
     let (entries, values) = ((args.entries / dataset.share).max(1), Values::new(dataset.value_bytes));
     let mut rng = SmallRng::seed_from_u64(args.seed);
     let batch = LOAD_BATCH.min(LOAD_BATCH_BYTES / dataset.value_bytes) as u64;
