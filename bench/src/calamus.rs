@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::watchers::{Inbox, Watchable};
-use crate::workload::Target;
+use crate::workload::{Target, Workload, key, values};
 
 /// Connections to the leader that puts share.
 pub const LEADER_CONNECTIONS: usize = 4;
@@ -32,7 +32,7 @@ pub const TREE: &str = "bench";
 /// The running cluster.
 pub struct Calamus {
     pub cluster: Cluster,
-    client: Client,
+    pub client: Client,
     connections: RwLock<Arc<Connections>>,
 }
 
@@ -191,7 +191,7 @@ impl Watchable for Calamus {
 
 /// Sends all calls through one [`Client`], which streams concurrent calls. A retried transaction counts as an error.
 /// The client does not report retries of reads, so those show only as latency.
-pub struct SharedClient(pub Client);
+pub struct SharedClient(Client);
 
 impl SharedClient {
     async fn commit(&self, txn: Txn) -> anyhow::Result<()> {
@@ -215,6 +215,17 @@ impl Target for SharedClient {
     }
 }
 
+/// Writes all keys of a workload, in order and in large transactions.
+pub async fn fill(client: &Client, workload: &Workload) -> anyhow::Result<()> {
+    const BATCH: u64 = 1000;
+    let (prefix, values) = (workload.prefix(), values(workload.value_bytes));
+    let put = |txn: Txn, number| txn.put(TREE, key(&prefix, number), values[number as usize % values.len()].clone());
+    for first in (0..workload.keys).step_by(BATCH as usize) {
+        client.txn((first..workload.keys.min(first + BATCH)).fold(Txn::new(), put)).await?;
+    }
+    Ok(())
+}
+
 /// Classifies a file for the disk usage report. Only `gN/data` and `gN/journal` are large.
 pub fn file_kind(path: &Path) -> String {
     let text = path.to_string_lossy();
@@ -232,13 +243,18 @@ pub fn binary(named: Option<&Path>) -> anyhow::Result<PathBuf> {
         ensure!(path.is_file(), "{} is not a file", path.display());
         return Ok(path.to_owned());
     }
+    build("dist", "calamus").context("no binary; pass one with --binary")
+}
+
+/// Builds the server from this source tree, and returns the path of one of the resulting files.
+pub fn build(profile: &str, file: &str) -> anyhow::Result<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("cannot find the workspace root")?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built =
-        Command::new(cargo).current_dir(root).args(["build", "--profile", "dist", "-p", "calamus-server"]).status()?;
-    ensure!(built.success(), "cannot build calamus; pass a binary with --binary");
+        Command::new(cargo).current_dir(root).args(["build", "--profile", profile, "-p", "calamus-server"]).status()?;
+    ensure!(built.success(), "cannot build calamus");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    let sibling = std::env::current_exe()?.with_file_name("calamus");
-    let found = [target.join("dist/calamus"), sibling].into_iter().find(|path| path.is_file());
-    found.context("cannot find the built calamus binary; pass its path with --binary")
+    let sibling = std::env::current_exe()?.with_file_name(file);
+    let found = [target.join(profile).join(file), sibling].into_iter().find(|path| path.is_file());
+    found.with_context(|| format!("cannot find the built {file}"))
 }

@@ -1,34 +1,42 @@
 //! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a performance target.
 //!
 //! ```text
-//! cluster    puts and gets on three nodes, compared with etcd
-//! restart    node restart time
-//! engine     the embedded engine, compared with other engines
-//! readers    opening and dropping read transactions
-//! space      data file growth under random changes
-//! backup     backup, restore, seeding and adding a node
-//! pacing     commit latency during checkpoints
-//! costs      write overhead of sessions and watchers
-//! transfer   write stalls during leadership transfers
-//! workload   the load generator for all systems
-//! watchers   puts beside watchers that verify what they receive
-//! calamus    a Calamus cluster and its client
-//! etcd       an etcd cluster and its client
-//! process    resource usage of a process
-//! report     prints results and marks
+//! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
+//! restart       node restart time
+//! engine        the embedded engine, compared with other engines
+//! readers       opening and dropping read transactions
+//! space         data file growth under random changes
+//! backup        backup, restore, seeding and adding a node
+//! pacing        commit latency during checkpoints
+//! costs         write overhead of sessions and watchers
+//! transfer      write stalls during leadership transfers
+//! allocations   allocations and copied bytes of a transaction
+//! growth        large data, limited memory and lopsided loads
+//! soak          a long run with faults, and a verdict
+//! workload      the load generator for all systems
+//! watchers      puts beside watchers that verify what they receive
+//! calamus       a Calamus cluster and its client
+//! etcd          an etcd cluster and its client
+//! postgres      a PostgreSQL primary with two standbys, and its client
+//! process       resource usage and output of a process
+//! report        prints results and marks
 //! ```
 
+mod allocations;
 mod backup;
 mod calamus;
 mod cluster;
 mod costs;
 mod engine;
 mod etcd;
+mod growth;
 mod pacing;
+mod postgres;
 mod process;
 mod readers;
 mod report;
 mod restart;
+mod soak;
 mod space;
 mod transfer;
 mod watchers;
@@ -65,6 +73,14 @@ enum Command {
     Costs(costs::CostsArgs),
     /// Measure write stalls during leadership transfers at half of the maximum load.
     Transfer(transfer::TransferArgs),
+    /// Count the allocations and copied bytes of a transaction on the leader.
+    Allocations(allocations::AllocationsArgs),
+    /// Measure large data in limited memory, a load of random keys, a hot key, and puts beside scans.
+    Growth(growth::GrowthArgs),
+    /// Run three nodes for an hour with backups, a watcher, a seeding and leader kills, and print a verdict.
+    Soak(soak::SoakArgs),
+    #[command(hide = true)]
+    GrowthStep(growth::StepArgs),
     #[command(hide = true)]
     EngineWindow(engine::WindowArgs),
     #[command(hide = true)]
@@ -95,32 +111,24 @@ fn main() -> anyhow::Result<()> {
     if cfg!(debug_assertions) {
         eprintln!("debug build: results are not meaningful; use cargo run --profile dist -p calamus-bench -- ...");
     }
-    // Runtime threads would disturb these commands. `backup` creates a runtime for the parts that need it.
-    let command = match cli.command {
-        Command::Engine(args) => return engine::run(args),
-        Command::EngineWindow(args) => return engine::run_window(&args),
-        Command::Readers(args) => return readers::run(args),
-        Command::Space(args) => return space::run(&args),
-        Command::Pacing(args) => return pacing::run(&args),
-        Command::Backup(args) => return backup::run(&args),
-        Command::BackupFill(args) => return backup::run_fill(&args),
-        command => command,
-    };
-    until_ended(async {
-        match command {
-            Command::Cluster(args) => cluster::run(args).await,
-            Command::Restart(args) => restart::run(args).await,
-            Command::Costs(args) => costs::run(args).await,
-            Command::Transfer(args) => transfer::run(args).await,
-            Command::Engine(_)
-            | Command::EngineWindow(_)
-            | Command::Readers(_)
-            | Command::Space(_)
-            | Command::Backup(_)
-            | Command::BackupFill(_)
-            | Command::Pacing(_) => unreachable!("handled above"),
-        }
-    })
+    // Runtime threads would disturb the commands without `until_ended`. `backup` creates a runtime where it needs one.
+    match cli.command {
+        Command::Cluster(args) => until_ended(cluster::run(args)),
+        Command::Restart(args) => until_ended(restart::run(args)),
+        Command::Costs(args) => until_ended(costs::run(args)),
+        Command::Transfer(args) => until_ended(transfer::run(args)),
+        Command::Allocations(args) => until_ended(allocations::run(args)),
+        Command::Growth(args) => until_ended(growth::run(args)),
+        Command::Soak(args) => until_ended(soak::run(args)),
+        Command::GrowthStep(args) => growth::run_step(&args),
+        Command::Engine(args) => engine::run(args),
+        Command::EngineWindow(args) => engine::run_window(&args),
+        Command::Readers(args) => readers::run(args),
+        Command::Space(args) => space::run(&args),
+        Command::Pacing(args) => pacing::run(&args),
+        Command::Backup(args) => backup::run(&args),
+        Command::BackupFill(args) => backup::run_fill(&args),
+    }
 }
 
 /// Runs a benchmark that starts child processes. A termination signal drops the future, which stops the children.

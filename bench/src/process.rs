@@ -1,11 +1,12 @@
-//! The CPU time, memory and disk space that a process uses, according to the kernel.
+//! The CPU time, memory and disk space that a process uses, according to the kernel, and what it prints.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::{Command, Stdio};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 /// The unit of CPU times in /proc on Linux.
 const TICKS_A_SECOND: f64 = 100.0;
@@ -35,6 +36,24 @@ pub fn usage(pid: u32) -> anyhow::Result<Usage> {
         cpu_seconds: parse_cpu_seconds(&stat).with_context(|| format!("/proc/{pid}/stat cannot be parsed"))?,
         written_bytes: parse_field(&io, "write_bytes:").with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
     })
+}
+
+/// A process and its running children.
+pub fn family(pid: u32) -> anyhow::Result<Vec<u32>> {
+    let parent = |child: u32| parse_field(&fs::read_to_string(format!("/proc/{child}/status")).ok()?, "PPid:");
+    let all = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(all.filter(|&other| other == pid || parent(other) == Some(pid.into())).collect())
+}
+
+/// Runs a command with more arguments, and returns what it printed. Fails unless it succeeds. Dropping the future kills it.
+pub async fn output(command: Command, arguments: &[&str]) -> anyhow::Result<String> {
+    let what = format!("{} {}", command.get_program().display(), arguments.join(" "));
+    let mut command = tokio::process::Command::from(command);
+    let ended = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let ended = ended.with_context(|| format!("cannot run {what}"))?;
+    let [printed, complaints] = [&ended.stdout, &ended.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(ended.status.success(), "{what} ended with {}:\n{printed}{complaints}", ended.status);
+    Ok(printed.into_owned())
 }
 
 /// CPU seconds by thread id and name.

@@ -76,6 +76,10 @@ impl WorkloadResult {
         self.first_error.get_or_insert_with(|| format!("{error:#}"));
     }
 
+    pub fn ensure_no_errors(&self) -> anyhow::Result<()> {
+        self.first_error.as_ref().map_or(Ok(()), |first| anyhow::bail!("{} errors, the first: {first}", self.errors))
+    }
+
     pub fn add(&mut self, other: &WorkloadResult) {
         self.latency.add(&other.latency).expect("the histograms are compatible");
         self.seconds += other.seconds;
@@ -96,7 +100,7 @@ impl WorkloadResult {
 
 impl Workload {
     /// Each operation and value size has its own key prefix, so puts never overwrite the keys that gets read.
-    fn prefix(&self) -> String {
+    pub fn prefix(&self) -> String {
         let kind = if self.operation == Operation::Get { "read" } else { "put" };
         format!("{kind}-{}-", self.value_bytes)
     }
@@ -126,7 +130,10 @@ impl Workload {
 
     /// Warms up, then measures for `length`.
     pub async fn run<T: Target>(&self, target: &Arc<T>, length: Duration, seed: u64) -> anyhow::Result<WorkloadResult> {
-        let warm_up = (length / 5).clamp(Duration::from_millis(200), Duration::from_secs(2));
+        // A rival can take a second to answer many puts. A window that opens before its first answers would understate it.
+        let puts_each = if let Operation::PutMany(count) = self.operation { count } else { 1 };
+        let shortest = Duration::from_millis(if self.clients as u64 * puts_each >= 500 { 2000 } else { 200 });
+        let warm_up = (length / 5).clamp(shortest, Duration::from_secs(2));
         let begin = Instant::now() + warm_up;
         let end = begin + length;
         let values = values(self.value_bytes);

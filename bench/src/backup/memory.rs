@@ -36,9 +36,14 @@ impl Peak {
         Ok(Peak { before, most, ended, sampler: Some(sampler) })
     }
 
+    /// The peak, in bytes.
+    pub fn most(&self) -> u64 {
+        self.most.load(Ordering::Relaxed)
+    }
+
     /// The peak growth since sampling started, in bytes.
     pub fn growth(&self) -> u64 {
-        self.most.load(Ordering::Relaxed) - self.before
+        self.most() - self.before
     }
 }
 

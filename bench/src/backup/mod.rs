@@ -19,7 +19,7 @@ mod add_node;
 mod alone;
 mod clients;
 mod data;
-mod memory;
+pub mod memory;
 mod node;
 mod seeding;
 mod tcp;

@@ -75,7 +75,8 @@ impl Line {
         for (node, (usage, threads)) in (1..).zip(self.usage.iter().zip(&self.threads)) {
             let busiest = threads.busiest().into_iter().take(THREADS_SHOWN);
             let busiest: Vec<String> = busiest.map(|(name, seconds)| format!("{name} {}", each(seconds))).collect();
-            text += &format!("\n           node {node} {} ({})", each(usage.cpu_seconds), busiest.join(", "));
+            text += &format!("\n           node {node} {}", each(usage.cpu_seconds));
+            text.extend((!busiest.is_empty()).then(|| format!(" ({})", busiest.join(", "))));
         }
         text
     }

@@ -4,9 +4,11 @@
 //! rows      the workloads and their marks
 //! subject   measures one round on one system
 //! line      the results of one row on one system
+//! limits    what the machine can do without a database
 //! summary   ratios and marks
 //! ```
 
+mod limits;
 mod line;
 mod rows;
 mod subject;
@@ -21,22 +23,24 @@ use anyhow::ensure;
 use crate::Common;
 use crate::calamus::{self, Calamus};
 use crate::etcd::Etcd;
+use crate::postgres::Postgres;
 use line::Line;
 use rows::{ClusterRow, Goal, ROWS};
 use subject::{Subject, System};
 use summary::Summary;
 
-/// The names of the systems that marks refer to.
+/// The names of the systems.
 const CALAMUS: &str = "calamus";
 const ETCD: &str = "etcd";
+const POSTGRES: &str = "postgres";
 /// Calamus with the writers of a row, but without its watchers.
 const UNWATCHED: &str = "unwatched";
 
 /// Options of `cluster`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterArgs {
-    /// Also run each workload against these systems, in alternating runs.
-    #[arg(long, value_delimiter = ',', value_parser = [ETCD])]
+    /// Also run each workload against these systems, in alternating runs, and print the machine's limits.
+    #[arg(long, value_delimiter = ',', value_parser = [ETCD, POSTGRES])]
     vs: Vec<String>,
     /// Also run each workload against a cluster of this other `calamus` binary.
     #[arg(long, value_name = "BINARY")]
@@ -72,6 +76,11 @@ pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
     ensure!(ROWS.iter().any(chosen), "--only matches none of {:?}", ROWS.map(|row| row.workload.name));
     let dir = args.common.temp_dir()?;
     let subjects = start(&args, dir.path()).await?;
+    if let System::Calamus(calamus) = &subjects[0].system
+        && !args.vs.is_empty()
+    {
+        limits::print(calamus, dir.path(), args.json).await?;
+    }
     let mut summary = Summary::new(args.json);
     for row in ROWS.into_iter().filter(chosen) {
         summary.row(&measure(&subjects, row, &args).await?);
@@ -92,13 +101,17 @@ async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
     if args.vs.iter().any(|name| name == ETCD) {
         subjects.push(Subject::new(ETCD, System::Etcd(Arc::new(Etcd::start(dir, 3, None).await?))));
     }
+    if args.vs.iter().any(|name| name == POSTGRES) {
+        let clients = ROWS.iter().filter(|row| row.watchers == 0).fold(0, |most, row| row.workload.clients.max(most));
+        subjects.push(Subject::new(POSTGRES, System::Postgres(Arc::new(Postgres::start(dir, clients).await?))));
+    }
     Ok(subjects)
 }
 
 /// Runs all rounds of a row, and returns a line for each system.
 async fn measure(subjects: &[Subject], row: ClusterRow, args: &ClusterArgs) -> anyhow::Result<Vec<Line>> {
     let mut turns = Vec::new();
-    for subject in subjects {
+    for subject in subjects.iter().filter(|subject| subject.name != POSTGRES || row.watchers == 0) {
         turns.push((subject, Line::new(subject.name, row)));
         if subject.name == CALAMUS && matches!(row.goal, Some(Goal::Share(_))) {
             turns.push((subject, Line::new(UNWATCHED, ClusterRow { watchers: 0, ..row })));

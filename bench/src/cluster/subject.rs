@@ -13,7 +13,8 @@ use super::line::Line;
 use super::rows::ClusterRow;
 use crate::calamus::{self, Calamus};
 use crate::etcd::{self, Etcd};
-use crate::process::{ThreadTimes, Usage, disk_usage, rss_anon, usage};
+use crate::postgres::{self, Postgres};
+use crate::process::{ThreadTimes, Usage, disk_usage, family, rss_anon, usage};
 use crate::watchers::{self, Delivery};
 use crate::workload::{Workload, WorkloadResult};
 
@@ -24,13 +25,34 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 pub enum System {
     Calamus(Arc<Calamus>),
     Etcd(Arc<Etcd>),
+    Postgres(Arc<Postgres>),
 }
 
 /// A system under test.
 pub struct Subject {
     pub name: &'static str,
-    system: System,
+    pub system: System,
     memory: Memory,
+}
+
+/// The counters of a node. Usage and memory include its running children, which do all of PostgreSQL's work.
+/// Memory that they share since their fork counts once for each.
+struct Reading {
+    usage: Usage,
+    rss_anon: u64,
+    threads: ThreadTimes,
+}
+
+impl Reading {
+    fn of(pid: u32) -> anyhow::Result<Reading> {
+        let mut reading = Reading { usage: Usage::default(), rss_anon: 0, threads: ThreadTimes::of(pid)? };
+        for member in family(pid)? {
+            // A child can end at any time.
+            reading.usage.add_between(&Usage::default(), &usage(member).unwrap_or_default());
+            reading.rss_anon += rss_anon(member).unwrap_or(0);
+        }
+        Ok(reading)
+    }
 }
 
 /// The peak anonymous memory of any node, in bytes: overall, and since the last `take_recent_peak`.
@@ -48,7 +70,7 @@ impl Memory {
         let (shared, stopped) = (most.clone(), stop.clone());
         let sampler = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                // `Subject::usages` reports a process exit.
+                // The workload reports a process exit.
                 let now = pids.iter().filter_map(|pid| rss_anon(*pid).ok()).max().unwrap_or(0);
                 shared.iter().for_each(|most| _ = most.fetch_max(now, Ordering::Relaxed));
                 std::thread::sleep(SAMPLE_EVERY);
@@ -81,6 +103,7 @@ impl System {
         match self {
             System::Calamus(calamus) => calamus.cluster.nodes(),
             System::Etcd(etcd) => &etcd.cluster.members,
+            System::Postgres(postgres) => &postgres.nodes,
         }
     }
 
@@ -95,6 +118,7 @@ impl System {
                 etcd.refresh().await?;
                 workload.prepare(etcd).await
             }
+            System::Postgres(postgres) => workload.prepare(postgres).await,
         }
     }
 
@@ -107,6 +131,7 @@ impl System {
                 Ok((term, Some(statuses.iter().map(|status| status.checkpoints).sum())))
             }
             System::Etcd(etcd) => Ok((etcd.leader_term().await?, None)),
+            System::Postgres(_) => Ok((0, None)),
         }
     }
 
@@ -125,6 +150,8 @@ impl System {
             (System::Calamus(calamus), _) => {
                 watchers::run(calamus, &workload, watchers, length, seed).await.map(watched)
             }
+            (System::Postgres(postgres), 0) => workload.run(postgres, length, seed).await.map(plain),
+            (System::Postgres(_), _) => anyhow::bail!("PostgreSQL has no watchers"),
             (System::Etcd(etcd), 0) => workload.run(etcd, length, seed).await.map(plain),
             (System::Etcd(etcd), _) => watchers::run(etcd, &workload, watchers, length, seed).await.map(watched),
         }
@@ -141,9 +168,8 @@ impl Subject {
         self.memory.overall_peak()
     }
 
-    fn usages(&self) -> anyhow::Result<Vec<(Usage, ThreadTimes)>> {
-        let of = |pid| Ok((usage(pid)?, ThreadTimes::of(pid)?));
-        self.system.nodes().iter().map(|node| of(node.running()?.id())).collect()
+    fn readings(&self) -> anyhow::Result<Vec<Reading>> {
+        self.system.nodes().iter().map(|node| Reading::of(node.running()?.id())).collect()
     }
 
     /// Prints the first error and the nodes' warnings, because the logs are deleted with the temporary directory.
@@ -162,6 +188,7 @@ impl Subject {
         let file_kind = match self.system {
             System::Calamus(_) => calamus::file_kind,
             System::Etcd(_) => etcd::file_kind,
+            System::Postgres(_) => postgres::file_kind,
         };
         let mut all = BTreeMap::new();
         for node in self.system.nodes() {
@@ -177,7 +204,7 @@ impl Subject {
         self.system.prepare(&line.row.workload).await?;
         self.memory.take_recent_peak();
         let (term, checkpoints) = self.system.term_and_checkpoints().await?;
-        let (before, load_before) = (self.usages()?, usage(std::process::id())?);
+        let (before, load_before) = (self.readings()?, usage(std::process::id())?);
         let (measured, delivery) = self.system.run(line.row, length, seed).await?;
         if measured.errors > 0 {
             self.print_errors(&measured);
@@ -185,9 +212,10 @@ impl Subject {
 
         line.add(&measured, delivery);
         line.load_cpu_seconds += usage(std::process::id())?.cpu_seconds - load_before.cpu_seconds;
-        for (node, (before, after)) in before.iter().zip(self.usages()?).enumerate() {
-            line.usage[node].add_between(&before.0, &after.0);
-            line.threads[node].add_between(&before.1, &after.1);
+        for (node, (before, after)) in before.iter().zip(self.readings()?).enumerate() {
+            line.usage[node].add_between(&before.usage, &after.usage);
+            line.threads[node].add_between(&before.threads, &after.threads);
+            line.rss_anon_most = line.rss_anon_most.max(after.rss_anon);
         }
         let (term_after, checkpoints_after) = self.system.term_and_checkpoints().await?;
         line.elections += term_after.saturating_sub(term);

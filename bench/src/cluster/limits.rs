@@ -1,0 +1,91 @@
+//! What the machine can do without a database: the ceilings of the rows.
+
+use std::fs::File;
+use std::io::{self, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde_json::json;
+use tokio::task::JoinSet;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use crate::calamus::Calamus;
+use crate::report::print_line;
+
+/// The time for each limit.
+const LENGTH: Duration = Duration::from_secs(1);
+const BLOCK_BYTES: usize = 4 << 10;
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Measures and prints the limits. The cluster must be idle.
+pub async fn print(calamus: &Calamus, dir: &Path, json: bool) -> Result<()> {
+    for (limit, found, unit) in [
+        ("empty gRPC call, 1 client", empty_calls(calamus, 1).await?, "op/s"),
+        ("empty gRPC call, 256", empty_calls(calamus, 256).await?, "op/s"),
+        ("write 4 KiB and sync", syncs(&tempfile::tempfile_in(dir)?)?, "op/s"),
+        ("sequential writes, synced", sequential_writes(&tempfile::tempfile_in(dir)?)? / 1e6, "MB/s"),
+        ("copy through a socket", socket_copy()? / 1e6, "MB/s"),
+    ] {
+        let text = format!("machine   {limit:<25} {found:>9.0} {unit}");
+        print_line(json, &text, &json!({ "limit": limit, "found": found, "unit": unit }));
+    }
+    Ok(())
+}
+
+/// Health checks a second. They take the same connections and gRPC server as puts, but do not touch the database.
+async fn empty_calls(calamus: &Calamus, clients: usize) -> Result<f64> {
+    let (began, mut tasks) = (Instant::now(), JoinSet::new());
+    for client in 0..clients {
+        let mut health = HealthClient::new(calamus.leader_channel(client));
+        tasks.spawn(async move {
+            let mut calls = 0.0;
+            while began.elapsed() < LENGTH {
+                health.check(HealthCheckRequest::default()).await?;
+                calls += 1.0;
+            }
+            Ok(calls)
+        });
+    }
+    Ok(tasks.join_all().await.into_iter().sum::<Result<f64>>()? / began.elapsed().as_secs_f64())
+}
+
+/// Repeats a numbered step, and returns the steps a second.
+fn repeat(mut step: impl FnMut(usize) -> io::Result<()>) -> Result<f64> {
+    let (began, mut steps) = (Instant::now(), 0);
+    while began.elapsed() < LENGTH {
+        step(steps)?;
+        steps += 1;
+    }
+    Ok(steps as f64 / began.elapsed().as_secs_f64())
+}
+
+/// Syncs a second. As in a journal, the blocks exist already, so a sync writes no metadata.
+fn syncs(file: &File) -> Result<f64> {
+    const BLOCKS: usize = 1024;
+    let write = |block: usize| file.write_all_at(&[1; BLOCK_BYTES], (block % BLOCKS * BLOCK_BYTES) as u64);
+    (0..BLOCKS).try_for_each(write)?;
+    file.sync_all()?;
+    repeat(|block| write(block).and_then(|()| file.sync_data()))
+}
+
+/// Bytes a second.
+fn sequential_writes(mut file: &File) -> Result<f64> {
+    let bytes = vec![1; 16 * CHUNK_BYTES];
+    Ok(repeat(|_| file.write_all(&bytes).and_then(|()| file.sync_data()))? * bytes.len() as f64)
+}
+
+/// Bytes a second between two threads, over loopback.
+fn socket_copy() -> Result<f64> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let mut sender = TcpStream::connect(listener.local_addr()?)?;
+    let mut receiver = BufReader::with_capacity(CHUNK_BYTES, listener.accept()?.0);
+    let receiving = std::thread::spawn(move || io::copy(&mut receiver, &mut io::sink()));
+    let chunk = vec![1; CHUNK_BYTES];
+    let chunks = repeat(move |_| sender.write_all(&chunk))?;
+    receiving.join().expect("receiving does not panic")?;
+    Ok(chunks * CHUNK_BYTES as f64)
+}

@@ -1,0 +1,78 @@
+//! As much of PostgreSQL's protocol as the comparison needs: prepared statements with binary parameters.
+
+use anyhow::{Result, anyhow};
+use bytes::{Buf, BufMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+const PROTOCOL_3: u32 = 3 << 16;
+/// A list of format codes that selects the binary format for all columns.
+const ALL_BINARY: [u8; 4] = [0, 1, 0, 1];
+
+/// A connection to one server process. Statements are queued until [`Backend::commit`].
+pub struct Backend {
+    socket: BufReader<TcpStream>,
+    queued: Vec<u8>,
+}
+
+impl Backend {
+    /// Logs in as `postgres` on a server that asks for a clear-text password.
+    pub async fn connect(address: &str, password: &str) -> Result<Backend> {
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        let mut backend = Backend { socket: BufReader::new(socket), queued: Vec::new() };
+        backend.queue(b"", &[&PROTOCOL_3.to_be_bytes(), b"user\0postgres\0\0"]);
+        backend.queue(b"p", &[password.as_bytes(), b"\0"]);
+        backend.exchange().await?;
+        Ok(backend)
+    }
+
+    /// Runs SQL at once. Returns as [`Backend::commit`].
+    pub async fn query(&mut self, sql: &str) -> Result<Option<usize>> {
+        self.queue(b"Q", &[sql.as_bytes(), b"\0"]);
+        self.exchange().await
+    }
+
+    /// Queues one execution of a prepared statement.
+    pub fn execute(&mut self, statement: &str, parameters: &[&[u8]]) {
+        let count = (parameters.len() as u16).to_be_bytes();
+        let lengths: Vec<_> = parameters.iter().map(|bytes| (bytes.len() as u32).to_be_bytes()).collect();
+        let mut bind = vec![b"\0", statement.as_bytes(), b"\0", &ALL_BINARY, &count];
+        bind.extend(lengths.iter().zip(parameters).flat_map(|(length, bytes)| [&length[..], bytes]));
+        bind.push(&ALL_BINARY);
+        self.queue(b"B", &bind);
+        // The unnamed portal, without a limit on rows.
+        self.queue(b"E", &[&[0; 5]]);
+    }
+
+    /// Runs the queued statements as one transaction, in one round trip. Returns the length of the first column of the
+    /// last row, if there is one.
+    pub async fn commit(&mut self) -> Result<Option<usize>> {
+        self.queue(b"S", &[]);
+        self.exchange().await
+    }
+
+    fn queue(&mut self, kind: &[u8], parts: &[&[u8]]) {
+        self.queued.put_slice(kind);
+        self.queued.put_u32(4 + parts.iter().map(|part| part.len() as u32).sum::<u32>());
+        parts.iter().for_each(|part| self.queued.put_slice(part));
+    }
+
+    /// Sends the queue, and reads until the server is ready for more.
+    async fn exchange(&mut self) -> Result<Option<usize>> {
+        self.socket.write_all(&self.queued).await?;
+        self.queued.clear();
+        let (mut result, mut body) = (Ok(None), Vec::new());
+        while let Ok(kind) = self.socket.read_u8().await {
+            body.resize(self.socket.read_u32().await?.saturating_sub(4) as usize, 0);
+            self.socket.read_exact(&mut body).await?;
+            match kind {
+                b'D' => result = Ok(usize::try_from((&body[2..]).get_i32()).ok()),
+                b'E' => result = Err(anyhow!("PostgreSQL: {}", String::from_utf8_lossy(&body).replace('\0', " "))),
+                b'Z' => return result,
+                _ => {}
+            }
+        }
+        result.and(Err(anyhow!("PostgreSQL closed the connection")))
+    }
+}
