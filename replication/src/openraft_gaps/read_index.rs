@@ -19,6 +19,9 @@
 //!
 //! Each peer has at most one probe in flight, and rounds that begin meanwhile share the next one. A failed probe is
 //! retried while a round waits for it.
+//!
+//! A round first probes only the peers that decided the previous one, and the others after [`WIDEN_AFTER`]. This halves
+//! the probes. It changes who is asked, not which responses count.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -33,6 +36,9 @@ use crate::types::RaftVote;
 
 /// The delay before a failed probe is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// How long a round waits for the previous quorum before it probes all voters.
+const WIDEN_AFTER: Duration = Duration::from_millis(2);
 
 /// A leader's vote and a round number.
 type Round = (RaftVote, u64);
@@ -53,6 +59,8 @@ struct PeerProbes {
 #[derive(Default)]
 struct RoundState {
     begun: u64,
+    /// The voters that the last confirmed round did not need.
+    spare: Vec<u64>,
     nodes: HashMap<u64, PeerProbes>,
 }
 
@@ -90,10 +98,40 @@ impl<P: Probe> Rounds<P> {
         voter_sets: &[BTreeSet<u64>],
         deadline: Instant,
     ) -> Result<(), Deposed> {
+        let (round, spare) = {
+            let mut state = self.state.lock();
+            state.begun += 1;
+            ((vote, state.begun), state.spare.clone())
+        };
+        let others = || voter_sets.iter().flatten().copied().filter(|id| *id != self.this);
+        self.probe(others().filter(|id| !spare.contains(id)), round, deadline);
+        if let Ok(decided) = timeout(WIDEN_AFTER, self.decision(round, voter_sets)).await {
+            return decided;
+        }
+        self.probe(others().filter(|id| spare.contains(id)), round, deadline);
+        self.decision(round, voter_sets).await
+    }
+
+    fn probe(self: &Arc<Self>, peers: impl Iterator<Item = u64>, round: Round, deadline: Instant) {
+        let mut state = self.state.lock();
+        for id in peers {
+            let asked = state.nodes.entry(id).or_default();
+            // A probe for a later round counts for this one too.
+            let newest = [asked.wanted.map(|(wanted, _)| wanted), asked.taken];
+            if newest.iter().flatten().any(|(_, number)| *number >= round.1) {
+                continue;
+            }
+            asked.wanted = Some((round, deadline));
+            if !asked.asking {
+                asked.asking = true;
+                tokio::spawn(Arc::clone(self).ask(id));
+            }
+        }
+    }
+
+    async fn decision(&self, round: Round, voter_sets: &[BTreeSet<u64>]) -> Result<(), Deposed> {
         let mut answers = self.answers.subscribe();
-        let round = self.begin(vote, voter_sets, deadline);
         loop {
-            answers.borrow_and_update();
             if let Some(decided) = self.decided(round, voter_sets) {
                 return decided;
             }
@@ -102,24 +140,8 @@ impl<P: Probe> Rounds<P> {
         }
     }
 
-    fn begin(self: &Arc<Self>, vote: RaftVote, voter_sets: &[BTreeSet<u64>], deadline: Instant) -> Round {
-        let mut state = self.state.lock();
-        state.begun += 1;
-        let round = (vote, state.begun);
-        let others: BTreeSet<u64> = voter_sets.iter().flatten().copied().filter(|id| *id != self.this).collect();
-        for id in others {
-            let asked = state.nodes.entry(id).or_default();
-            asked.wanted = Some((round, deadline));
-            if !asked.asking {
-                asked.asking = true;
-                tokio::spawn(Arc::clone(self).ask(id));
-            }
-        }
-        round
-    }
-
     fn decided(&self, (vote, number): Round, voter_sets: &[BTreeSet<u64>]) -> Option<Result<(), Deposed>> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         if state.nodes.values().any(|asked| asked.refused == Some(vote)) {
             return Some(Err(Deposed));
         }
@@ -128,13 +150,17 @@ impl<P: Probe> Rounds<P> {
             *id == self.this || taken.is_some_and(|(of, newest)| of == vote && newest >= number)
         };
         let quorum = |voters: &BTreeSet<u64>| voters.iter().filter(|id| took(id)).count() > voters.len() / 2;
-        voter_sets.iter().all(quorum).then_some(Ok(()))
+        if !voter_sets.iter().all(quorum) {
+            return None;
+        }
+        state.spare = voter_sets.iter().flatten().copied().filter(|id| !took(id)).collect();
+        Some(Ok(()))
     }
 
     /// The round to probe node `id` for. `None` ends the probing task.
     fn next(&self, id: u64) -> Option<Round> {
         let mut state = self.state.lock();
-        let asked = state.nodes.get_mut(&id).expect("`begin` added the peer");
+        let asked = state.nodes.get_mut(&id).expect("`probe` added the peer");
         let wanted = asked.wanted.filter(|(_, until)| *until > Instant::now());
         asked.asking = wanted.is_some();
         wanted.map(|(round, _)| round)
@@ -149,7 +175,7 @@ impl<P: Probe> Rounds<P> {
             };
             {
                 let mut state = self.state.lock();
-                let asked = state.nodes.get_mut(&id).expect("`begin` added the peer");
+                let asked = state.nodes.get_mut(&id).expect("`probe` added the peer");
                 if took {
                     asked.taken = Some(round);
                 } else {
@@ -160,6 +186,32 @@ impl<P: Probe> Rounds<P> {
                 }
             }
             self.answers.send_replace(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Peers of which only one responds.
+    struct OnePeer(watch::Sender<u64>);
+
+    impl Probe for OnePeer {
+        async fn accepts_leader(&self, id: RaftId, _: RaftVote) -> Option<bool> {
+            Some(self.0.subscribe().wait_for(|responding| *responding == id.0).await.is_ok())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_round_turns_to_the_spare_voter_when_the_previous_quorum_is_silent() {
+        let (peers, limit) = (Arc::new(OnePeer(watch::Sender::new(2))), Duration::from_secs(60));
+        let (rounds, voters) = (Arc::new(Rounds::new(1, peers.clone(), limit)), [BTreeSet::from([1, 2, 3])]);
+        for (responding, spare) in [(2, 3), (3, 2), (2, 3)] {
+            peers.0.send_replace(responding);
+            let round = rounds.confirm(RaftVote::new_committed(1, 1), &voters, Instant::now() + limit);
+            assert_eq!(timeout(limit, round).await, Ok(Ok(())));
+            assert_eq!(rounds.state.lock().spare, [spare]);
         }
     }
 }
