@@ -13,6 +13,14 @@ const FILES: [&str; 5] = [
     "calamus/raft/v1/raft.proto",
 ];
 
+/// The calls that were added to a service after version 0.1.0: generated file, name and request type. They get a default
+/// body, so that older implementations of the service still compile.
+const ADDED_CALLS: &[(&str, &str, &str)] = &[
+    ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
+    ("calamus.v1.rs", "TxnStream", "tonic::Streaming<super::TxnStreamRequest>"),
+    ("calamus.v1.rs", "WatchBatches", "super::WatchBatchesRequest"),
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for file in FILES {
         println!("cargo:rerun-if-changed={file}");
@@ -21,14 +29,27 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // For the reflection service.
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    tonic_prost_build::configure().bytes(".").codec_path("crate::codec::FittedCodec").compile_fds(descriptors)?;
 
-    // `Raft::meet` is newer than version 0.1.0, so it needs a default body for older implementations to compile. tonic's
-    // `generate_default_stubs` would break them in another way: it removes the associated stream types.
-    let raft = out.join("calamus.raft.v1.rs");
-    let mut code = fs::read_to_string(&raft)?;
-    let method = code.find("tonic::Request<super::MeetRequest>").ok_or("`Raft::meet` was not generated")?;
-    let end = method + code[method..].find(';').ok_or("`Raft::meet` is not a declaration")?;
-    code.replace_range(end..=end, r#" { drop(request); Err(tonic::Status::unimplemented("Meet")) }"#);
-    Ok(fs::write(raft, code)?)
+    for (file, call, request) in ADDED_CALLS {
+        let code = with_default_body(fs::read_to_string(out.join(file))?, call, request);
+        fs::write(out.join(file), code.ok_or(format!("the call {call} was not generated as expected"))?)?;
+    }
+    Ok(())
+}
+
+/// Makes a method of a service trait optional. A response stream becomes a `BoxStream`, because an associated type
+/// cannot have a default. tonic's `generate_default_stubs` would remove the associated types of released calls too.
+fn with_default_body(mut code: String, call: &str, request: &str) -> Option<String> {
+    let method = code.find(&format!("tonic::Request<{request}>"))?;
+    let end = method + code[method..].find(';')?;
+    code.replace_range(end..=end, &format!(" {{ drop(request); Err(tonic::Status::unimplemented({call:?})) }}"));
+
+    let Some(start) = code.find(&format!("/// Server streaming response type for the {call} method.")) else {
+        return Some(code);
+    };
+    let end = start + code[start..].find(';')?;
+    code.replace_range(start..=end, "");
+    let boxed = format!("BoxStream<super::{call}Response>");
+    Some(code.replace(&format!("Self::{call}Stream"), &boxed).replace(&format!("T::{call}Stream"), &boxed))
 }

@@ -3,12 +3,13 @@
 //! A write goes to one node at a time, and is retried only if the last failure allows it. A slow read is hedged: the
 //! client also sends it to a second node and takes the first response. Reads then avoid the slow node until it
 //! recovers.
+//!
+//! The rare paths are boxed, because a call's future is as large as its largest path, and is copied for every call.
 
 use std::pin::{Pin, pin};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -83,7 +84,7 @@ impl Client {
         let mut first = pin!(self.attempts(plan, &call));
         let done = match timeout(HEDGE_AFTER, &mut first).await {
             Ok(done) => done,
-            Err(_) => self.discovery.with_diagnosis(self.hedge(first, &asked, begun, &call)).await,
+            Err(_) => self.discovery.with_diagnosis(Box::pin(self.hedge(first, &asked, begun, &call))).await,
         };
         done.map(|(value, _)| value).map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
     }
@@ -154,7 +155,7 @@ impl Client {
         self.discovery.starting_watches.wait_for_all(deadline).await;
         let end = begun + deadline.min(MAX_TIMEOUT);
         let plan = Plan { purpose: Purpose::Write, if_unknown, end, exclude: None, asked: None };
-        let done = self.discovery.with_diagnosis(self.attempts(plan, &call)).await;
+        let done = self.discovery.with_diagnosis(pin!(self.attempts(plan, &call))).await;
         done.map_err(|(error, tries)| (self.explained(error, begun), tries))
     }
 
@@ -175,7 +176,6 @@ impl Client {
         let discovery = &self.discovery;
         // A last attempt with no time for a response would turn a known outcome into an unknown one.
         let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
-        let mut rng = rand::rngs::SmallRng::from_os_rng();
         let (mut tries, mut redirects, mut failures) = (Tries::default(), 0, 0);
         let mut attempt_timeout = self.options.attempt_timeout;
         discovery.keep_fresh();
@@ -241,12 +241,12 @@ impl Client {
             }
             redirects = 0;
             failures += 1;
-            let wait = self.options.backoff.wait(failures, &mut rng);
+            let wait = self.options.backoff.wait(failures, &mut rand::rng());
             if Instant::now() + wait + least >= end {
                 return Err((error, tries));
             }
             // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
-            let asked = timeout(wait.max(Duration::from_millis(100)), discovery.refresh());
+            let asked = timeout(wait.max(Duration::from_millis(100)), Box::pin(discovery.refresh()));
             let _ = tokio::join!(sleep(wait), asked);
             if Instant::now() + least >= end {
                 return Err((error, tries));
@@ -263,7 +263,10 @@ impl Client {
         let (begun, pool) = (Instant::now(), &self.discovery.pool);
         let mut first = true;
         loop {
-            let node = self.connect_within(address, budget.saturating_sub(begun.elapsed())).await?;
+            let node = match pool.connected(address) {
+                Some(node) => node,
+                None => Box::pin(self.connect_within(address, budget.saturating_sub(begun.elapsed()))).await?,
+            };
             let left = budget.saturating_sub(begun.elapsed());
             let error = match timeout(left, call(node.clone(), left)).await {
                 Ok(Ok(value)) => return Ok(value),

@@ -17,6 +17,7 @@ use crate::outcome::{Committed, Failure, TxnError};
 use crate::retry::Backoff;
 use crate::topology::Topology;
 use crate::txn::Txn;
+use crate::txn_stream::OpenStream;
 use crate::waiting::{Diagnostics, Waiting};
 
 /// Which node receives a read first. Every node serves linearizable reads, so this affects only load and latency.
@@ -74,6 +75,7 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 60
 pub struct Client {
     pub(crate) discovery: Arc<Discovery>,
     pub(crate) options: Arc<Options>,
+    pub(crate) open_stream: OpenStream,
 }
 
 /// Rejects a transaction that does not fit into one message.
@@ -145,7 +147,14 @@ impl Client {
         }
         let seeds = endpoints.into_iter().map(Into::into).collect();
         let discovery = Discovery::start(seeds, &options, Diagnostics::new(waiting)).await?;
-        Ok(Client { discovery, options: Arc::new(options) })
+        Ok(Client { discovery, options: Arc::new(options), open_stream: OpenStream::IfConcurrent })
+    }
+
+    /// Returns a clone that streams its transactions and gets even if they come one at a time. That is faster for a long
+    /// series of calls, and costs a round trip after each pause. Concurrent calls are streamed anyway.
+    #[must_use]
+    pub fn streaming(&self) -> Client {
+        Client { open_stream: OpenStream::Always, ..self.clone() }
     }
 
     /// The members and leader that the client currently knows.
@@ -170,10 +179,7 @@ impl Client {
         let if_unknown = if txn.may_run_twice() { IfUnknown::Repeat } else { IfUnknown::Stop };
         let request = txn.request;
         check_size(request.encoded_len())?;
-        let call = |node: Connection, budget: Duration| {
-            let request = with_timeout(&request, budget);
-            async move { node.kv().txn(node.request(request)).await.map(tonic::Response::into_inner) }
-        };
+        let call = |node: Connection, budget| node.txn(with_timeout(&request, budget), self.open_stream);
         let (response, tries) = self.run(if_unknown, deadline, call).await.map_err(txn_error)?;
         let done = committed(response, tries)?;
         if !done.guards_held && tries.unknown > 0 {

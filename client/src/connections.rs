@@ -19,6 +19,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::retry::AttemptError;
+use crate::txn_stream::Multiplexer;
 
 /// The interval and timeout of the pings that detect a hung or partitioned node. A fully loaded node still responds in
 /// time.
@@ -28,24 +29,27 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// The maximum of HTTP/2. Unconsumed stream data counts against this window, so with a smaller one a few slow scans
 /// would block all other responses. The window is replenished when half of it is used.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// The largest HTTP/2 frame to receive. With the default of 16 KiB, a large message costs the node many writes.
+const FRAME_BYTES: u32 = 256 << 10;
 /// How many scans may share a connection with other calls. Each further scan gets its own connection.
 const SHARED_SCANS: usize = 64;
 const _: () = assert!(SHARED_SCANS as u32 * STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES / 2);
 
-#[derive(Debug, Default)]
-struct Slot {
-    channel: OnceCell<Channel>,
+/// A place in the pool. It is empty until it has connected.
+type Slot = Arc<OnceCell<Connection>>;
+
+/// One connection to one node. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection(Arc<Link>);
+
+#[derive(Debug)]
+struct Link {
+    address: String,
+    channel: Channel,
     /// Cloned by each scan that runs on the channel.
     scans: Arc<()>,
-}
-
-/// One connection to one node.
-#[derive(Clone, Debug)]
-pub(crate) struct Connection {
-    pub address: String,
-    channel: Channel,
-    slot: Arc<Slot>,
-    cluster: Option<MetadataValue<Ascii>>,
+    multiplexer: Multiplexer,
+    cluster: Arc<OnceLock<MetadataValue<Ascii>>>,
 }
 
 /// Counts a scan towards [`SHARED_SCANS`] until it is dropped.
@@ -59,23 +63,31 @@ fn kv(channel: Channel) -> KvClient<Channel> {
 }
 
 impl Connection {
+    pub fn address(&self) -> &str {
+        &self.0.address
+    }
+
+    pub fn multiplexer(&self) -> &Multiplexer {
+        &self.0.multiplexer
+    }
+
     pub fn kv(&self) -> KvClient<Channel> {
-        kv(self.channel.clone())
+        kv(self.0.channel.clone())
     }
 
     pub fn ranges(&self) -> RangesClient<Channel> {
-        RangesClient::new(self.channel.clone())
+        RangesClient::new(self.0.channel.clone())
     }
 
     pub fn cluster(&self) -> ClusterClient<Channel> {
-        ClusterClient::new(self.channel.clone())
+        ClusterClient::new(self.0.channel.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     /// Wraps a message in a request that names this client's cluster, once the cluster is known.
     pub fn request<T>(&self, message: T) -> Request<T> {
-        request_to(message, self.cluster.as_ref())
+        request_to(message, self.0.cluster.get())
     }
 }
 
@@ -98,8 +110,8 @@ pub(crate) struct Pool {
     connect_timeout: Duration,
     per_node: usize,
     next: AtomicUsize,
-    open: Mutex<HashMap<String, Vec<Arc<Slot>>>>,
-    cluster: OnceLock<MetadataValue<Ascii>>,
+    open: Mutex<HashMap<String, Vec<Slot>>>,
+    cluster: Arc<OnceLock<MetadataValue<Ascii>>>,
 }
 
 impl Pool {
@@ -107,7 +119,7 @@ impl Pool {
     /// If `per_node` is 0.
     pub fn new(connect_timeout: Duration, per_node: usize) -> Pool {
         assert!(per_node > 0, "a node needs at least one connection");
-        let (next, open, cluster) = (AtomicUsize::new(0), Mutex::default(), OnceLock::new());
+        let (next, open, cluster) = (AtomicUsize::new(0), Mutex::default(), Arc::default());
         Pool { connect_timeout, per_node, next, open, cluster }
     }
 
@@ -121,11 +133,21 @@ impl Pool {
     /// Returns a connection to HOST:PORT. Concurrent callers share one connection attempt.
     pub async fn connect(&self, address: &str) -> Result<Connection, AttemptError> {
         let node = self.connect_once(address).await?;
-        if !has_lost_its_runtime(node.channel.clone()) {
+        if !has_lost_its_runtime(node.0.channel.clone()) {
             return Ok(node);
         }
         self.evict(&node);
         self.connect_once(address).await
+    }
+
+    /// Returns a connection if all connections to HOST:PORT are open already.
+    pub fn connected(&self, address: &str) -> Option<Connection> {
+        let node = {
+            let open = self.open.lock().expect("no panic while held");
+            let slots = open.get(address).filter(|slots| slots.iter().all(|slot| slot.initialized()))?;
+            slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].get()?.clone()
+        };
+        (!has_lost_its_runtime(node.0.channel.clone())).then_some(node)
     }
 
     async fn connect_once(&self, address: &str) -> Result<Connection, AttemptError> {
@@ -135,24 +157,28 @@ impl Pool {
             slots.resize_with(self.per_node, Arc::default);
             slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].clone()
         };
-        let channel = slot.channel.get_or_try_init(|| self.dial(address)).await?.clone();
-        Ok(Connection { address: address.to_owned(), channel, slot, cluster: self.cluster.get().cloned() })
+        let connect = || async {
+            let (channel, cluster) = (self.dial(address).await?, self.cluster.clone());
+            let (scans, multiplexer) = Default::default();
+            Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, cluster })))
+        };
+        slot.get_or_try_init(connect).await.cloned()
     }
 
     /// Whether any other node is connected.
     pub fn has_other_than(&self, address: &str) -> bool {
         let open = self.open.lock().expect("no panic while held");
-        open.iter().any(|(other, slots)| other != address && slots.iter().any(|slot| slot.channel.initialized()))
+        open.iter().any(|(other, slots)| other != address && slots.iter().any(|slot| slot.initialized()))
     }
 
     /// Returns a connection for a scan, which the application may consume arbitrarily slowly.
     pub async fn for_scan(&self, node: &Connection) -> Result<(KvClient<Channel>, RunningScan), AttemptError> {
-        let shares = node.slot.scans.clone();
-        // The count includes the slot's own reference and this scan's.
+        let shares = node.0.scans.clone();
+        // The count includes the connection's own reference and this scan's.
         if Arc::strong_count(&shares) <= 1 + SHARED_SCANS {
             return Ok((node.kv(), RunningScan { _shares: Some(shares) }));
         }
-        Ok((kv(self.dial(&node.address).await?), RunningScan { _shares: None }))
+        Ok((kv(self.dial(node.address()).await?), RunningScan { _shares: None }))
     }
 
     /// Opens a dedicated connection for a watch, which the application may consume arbitrarily slowly. It closes with
@@ -175,7 +201,8 @@ impl Pool {
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES);
         // Connect eagerly, so that a connection failure proves that nothing was sent.
         endpoint.connect().await.map_err(|e| AttemptError::unreachable(address, &e))
     }
@@ -191,8 +218,8 @@ impl Pool {
     /// Evicts a failed connection, unless a new one has already replaced it.
     pub fn evict(&self, node: &Connection) {
         let mut open = self.open.lock().expect("no panic while held");
-        if let Some(slots) = open.get_mut(&node.address) {
-            for slot in slots.iter_mut().filter(|slot| Arc::ptr_eq(slot, &node.slot)) {
+        if let Some(slots) = open.get_mut(node.address()) {
+            for slot in slots.iter_mut().filter(|slot| slot.get().is_some_and(|open| Arc::ptr_eq(&open.0, &node.0))) {
                 *slot = Arc::default();
             }
         }

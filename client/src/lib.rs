@@ -5,6 +5,7 @@
 //!   guesses. Dropping the future of a transaction also leaves its outcome unknown.
 //! - After an unknown outcome, the client retries a transaction only if it is read-only, [`Txn::idempotent`], or part of a
 //!   [`Session`], where it runs at most once.
+//! - Concurrent transactions and gets share one stream per connection, which is several times as fast. Share one client.
 //! - A slow read is also sent to a second node. Writes go to one node at a time.
 //! - A client stays bound to one cluster, even if another cluster takes over its addresses.
 //! - Every call ends within its deadline ([`Options::deadline`], [`Txn::deadline`]). If a call has to wait for the cluster,
@@ -18,6 +19,7 @@
 // calls, retry, waiting      the retry loop, error classification and backoff, diagnosis of slow calls
 // discovery, health, dns     finding the members and the leader, probing avoided nodes
 // routing, topology          which node to call next, the file of known nodes
+// txn_stream                 many concurrent calls on one stream
 // connections, endpoint      the connection pool, address parsing
 
 #![allow(clippy::result_large_err, reason = "an error is built once per failed network call")]
@@ -42,6 +44,7 @@ mod session;
 mod topology;
 mod tree;
 mod txn;
+mod txn_stream;
 mod waiting;
 mod watch;
 
@@ -53,6 +56,8 @@ mod conditions_test;
 mod scripted_test;
 #[cfg(test)]
 mod session_test;
+#[cfg(test)]
+mod txn_stream_test;
 
 #[cfg_attr(not(feature = "admin"), doc(hidden))]
 pub use admin::Cluster;

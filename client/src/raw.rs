@@ -99,11 +99,11 @@ impl Client {
         let call = |node: Connection, _| {
             let request = request.clone();
             async move {
-                let got = node.kv().get(node.request(request)).await?.into_inner();
-                Ok((node.address, got))
+                let got = node.get(request, self.open_stream).await?;
+                Ok((node, got))
             }
         };
-        Ok(self.read_recent(call, |(address, got)| (address, got.read_point.as_ref())).await?.1)
+        Ok(self.read_recent(call, |(node, got)| (node.address(), got.read_point.as_ref())).await?.1)
     }
 
     pub async fn trees(&self, read: impl Into<ReadAs>, include_system: bool) -> Result<ListTreesResponse, ReadError> {

@@ -114,17 +114,22 @@ impl Routing {
     /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all addresses belong to other
     /// clusters.
     pub fn pick(&mut self, from: ReadFrom, failed: Option<&str>, purpose: Purpose) -> Option<String> {
+        let leader = self
+            .topology
+            .leader
+            .as_ref()
+            .filter(|leader| from == ReadFrom::Leader && !self.foreign.contains_key(*leader));
+        if leader.is_some_and(|leader| self.rank(leader, failed) == 0) {
+            return leader.cloned();
+        }
         let mut all = self.addresses(from == ReadFrom::Endpoints);
         all.retain(|address| !self.foreign.contains_key(address));
         let best = all.iter().map(|address| self.rank(address, failed)).min()?;
-        if from == ReadFrom::Leader
-            && let Some(leader) = self.topology.leader.clone()
-            && !self.foreign.contains_key(&leader)
-        {
+        if let Some(leader) = leader {
             // Writes go to the leader even if reads avoid it.
             let enough = if purpose == Purpose::Write { best.max(1) } else { best };
-            if self.rank(&leader, failed) <= enough.min(2) {
-                return Some(leader);
+            if self.rank(leader, failed) <= enough.min(2) {
+                return Some(leader.clone());
             }
         }
         let mut good: Vec<String> = all.into_iter().filter(|address| self.rank(address, failed) == best).collect();

@@ -136,7 +136,7 @@ impl Client {
                 let mut chunks = kv.scan(node.request(request)).await?.into_inner();
                 let first = chunks.message().await?;
                 let first = first.ok_or_else(|| Status::unavailable("the scan ended before its first chunk"))?;
-                Ok((node.address, first, chunks, running))
+                Ok((node.address().to_owned(), first, chunks, running))
             }
         };
         let (address, first, chunks, running) =

@@ -57,6 +57,8 @@ pub struct Script {
     /// The response that `Resolve` reports as committed.
     pub resolved: Option<TxnResponse>,
     pub reads: usize,
+    /// The number of calls in each message of `TxnStream`; `None` for a node without that call.
+    pub streamed: Option<Vec<usize>>,
     /// The messages that each of the next watches sends before it breaks.
     pub watches: VecDeque<Vec<WatchResponse>>,
     pub watch_requests: Vec<WatchRequest>,
@@ -221,6 +223,33 @@ impl Kv for Service {
             Answer::Empty => TxnResponse::default(),
             _ => done,
         }))
+    }
+
+    /// Answers the calls of each message in reverse order. A scripted error ends the stream.
+    async fn txn_stream(
+        &self,
+        request: Request<tonic::Streaming<TxnStreamRequest>>,
+    ) -> Result<Response<BoxStream<'static, Result<TxnStreamResponse, Status>>>, Status> {
+        self.script.lock().unwrap().streamed.as_ref().ok_or(Status::unimplemented("scripted"))?;
+        let messages = request.into_inner().zip(futures::stream::repeat(self.clone()));
+        let responses = messages.then(|(message, service)| async move {
+            let calls = message?.calls;
+            service.script.lock().unwrap().streamed.as_mut().unwrap().push(calls.len());
+            let mut answers = Vec::new();
+            for StreamCall { number, request } in calls.into_iter().rev() {
+                let result = match request.unwrap() {
+                    stream_call::Request::Txn(txn) => {
+                        stream_answer::Result::Txn(service.txn(Request::new(txn)).await?.into_inner())
+                    }
+                    stream_call::Request::Get(get) => {
+                        stream_answer::Result::Get(service.get(Request::new(get)).await?.into_inner())
+                    }
+                };
+                answers.push(StreamAnswer { number, result: Some(result) });
+            }
+            Ok(TxnStreamResponse { answers })
+        });
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {

@@ -119,7 +119,7 @@ impl Discovery {
         }
         let diagnose = async {
             for times in 0_u32.. {
-                self.diagnose(times > 0).await;
+                Box::pin(self.diagnose(times > 0)).await;
                 sleep(DIAGNOSE_EVERY).await;
             }
         };

@@ -9,6 +9,8 @@
 //! let request = calamus_proto::v1::GetRequest { tree: "birds".into(), key: "wren".into(), ..Default::default() };
 //! ```
 
+mod codec;
+
 /// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster` and `Backup`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
@@ -19,6 +21,32 @@ impl From<&v1::ReadPoint> for v1::SeenTxn {
     /// The newest transaction that was visible to a read.
     fn from(point: &v1::ReadPoint) -> Self {
         Self { txn_id: point.txn_id, timeline: point.timeline }
+    }
+}
+
+/// The capacity of a `Kv.TxnStream`, and the most calls in one of its messages.
+pub const STREAM_SLOTS: usize = 1024;
+
+impl v1::stream_call::Request {
+    /// How many of the [`STREAM_SLOTS`] this call takes until it is answered.
+    #[must_use]
+    pub fn slots(&self) -> usize {
+        use v1::operation::Kind;
+        let reads = |operation: &v1::Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_)));
+        // The answer to a transaction that reads can be far larger than its request.
+        let reads = matches!(self, Self::Txn(txn) if txn.operations.iter().chain(&txn.otherwise).any(reads));
+        self.encoded_len().div_ceil(16 << 10).max(if reads { 16 } else { 1 })
+    }
+}
+
+impl From<v1::StreamError> for tonic::Status {
+    /// The status that the call would have returned outside a stream.
+    fn from(error: v1::StreamError) -> Self {
+        let Some(detail) = error.detail else { return Self::unknown("an error without a detail") };
+        let encoded = tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&detail));
+        let mut status = Self::new(error.code.into(), detail.message);
+        status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, encoded);
+        status
     }
 }
 

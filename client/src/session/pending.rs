@@ -62,7 +62,7 @@ impl Pending {
         let call = |node: Connection, budget: Duration| {
             let mut copy = with_timeout(&request, budget);
             copy.session = Some(self.session.tag(self.sequence));
-            async move { node.kv().txn(node.request(copy)).await.map(tonic::Response::into_inner) }
+            node.txn(copy, client.open_stream)
         };
         let result = client.run(IfUnknown::Repeat, self.deadline, call).await;
         let (Ok((_, tries)) | Err((_, tries))) = result;

@@ -172,6 +172,14 @@ impl Node {
 
     /// Submits a transaction to the local merger if this node leads, and forwards it to the leader otherwise.
     async fn run_on_leader(&self, request: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
+        if self.inner.merger.leads() {
+            return self.inner.merger.submit_as(request, None, system).await;
+        }
+        // Boxed, so that the future of every transaction on the leader does not have the size of a gRPC call.
+        Box::pin(self.find_leader_and_run(request, system)).await
+    }
+
+    async fn find_leader_and_run(&self, request: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
         match self.wait_for_leader().await {
             Leadership::Leading { .. } => self.inner.merger.submit_as(request, None, system).await,
             Leadership::Following { leader: Some(leader), .. } => {
@@ -263,9 +271,9 @@ impl Node {
         consistency: Consistency,
         seen: SeenTxn,
     ) -> Result<(ReadTxn, ReadPoint), TxnError> {
-        if consistency == Consistency::Local {
+        if consistency == Consistency::Local && seen.txn_id > 0 {
             let applied = self.core().applied.subscribe();
-            reads::wait_for_txn(self.engine(), applied, seen, self.core().config.read_patience).await?;
+            Box::pin(reads::wait_for_txn(self.engine(), applied, seen, self.core().config.read_patience)).await?;
         }
         let (txn, point) = self.snapshot(consistency).await?;
         reads::check_read_point(seen, &point)?;

@@ -11,7 +11,7 @@
 //!
 //! 1. Declare the call and its messages in a `.proto` file of the `proto` crate. The build generates the trait method.
 //!    List a new file in `proto/build.rs`. Other programs may implement a released service's trait, so a call that is
-//!    added to one needs a default body: copy the patch for `Raft::meet` in that script.
+//!    added to one needs a default body: list it in `ADDED_CALLS` in that script.
 //! 2. Implement the method in the file of its service, such as `kv.rs` or `cluster.rs`. Logic that involves the log or
 //!    the membership belongs in a method of [`Node`]. Use `on_leader!` in `cluster.rs` for a call that only the leader
 //!    can run, and `read_pool::run` for a read that may wait for the disk.
@@ -23,12 +23,14 @@
 pub(crate) mod admission;
 mod backup;
 mod cluster;
+mod get;
 mod health;
 mod kv;
 mod read_pool;
 mod scan;
 mod seed_stream;
 pub mod status;
+mod txn_stream;
 mod watch;
 
 use calamus_proto::MAX_MESSAGE_BYTES;

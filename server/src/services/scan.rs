@@ -20,7 +20,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::kv::{INLINE_BYTES, consistency};
+use super::get::INLINE_BYTES;
+use super::kv::consistency;
 use super::read_pool;
 use crate::services::status::of_txn_error;
 

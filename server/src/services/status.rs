@@ -11,13 +11,10 @@
 //! metadata under `calamus-error-bin`.
 
 use calamus_engine::backup::{BackupError, ChainError, StoreError};
-use calamus_proto::ERROR_DETAIL_METADATA;
-use calamus_proto::v1::ErrorDetail;
 use calamus_proto::v1::error_detail::OutcomeClass;
+use calamus_proto::v1::{ErrorDetail, StreamError};
 use calamus_replication::NodeError;
 use calamus_replication::error::{Outcome, TxnError, reason};
-use prost::Message;
-use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use crate::backup::error::RunError;
@@ -85,9 +82,12 @@ const NOT_COMMITTED: OutcomeClass = OutcomeClass::NotCommitted;
 /// Builds a status that carries `detail` in its metadata.
 #[must_use]
 pub fn with_detail(code: Code, detail: ErrorDetail) -> Status {
-    let mut metadata = MetadataMap::new();
-    metadata.insert_bin(ERROR_DETAIL_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
-    Status::with_metadata(code, detail.message, metadata)
+    StreamError { code: code.into(), detail: Some(detail) }.into()
+}
+
+/// The error for a failed call of a stream.
+pub(super) fn in_stream(error: &TxnError) -> StreamError {
+    StreamError { code: code_of(error).into(), detail: Some(error.to_detail()) }
 }
 
 fn code_of(error: &TxnError) -> Code {
@@ -118,7 +118,8 @@ fn code_of(error: &TxnError) -> Code {
 
 #[cfg(test)]
 pub(super) fn detail_of(status: &Status) -> ErrorDetail {
-    ErrorDetail::decode(status.metadata().get_bin(ERROR_DETAIL_METADATA).unwrap().to_bytes().unwrap()).unwrap()
+    let encoded = status.metadata().get_bin(calamus_proto::ERROR_DETAIL_METADATA).unwrap();
+    prost::Message::decode(encoded.to_bytes().unwrap()).unwrap()
 }
 
 #[cfg(test)]

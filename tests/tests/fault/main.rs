@@ -19,6 +19,7 @@ mod rollback;
 mod seeding;
 mod sources;
 mod stopped;
+mod stream;
 mod transfer;
 mod watch;
 

@@ -171,6 +171,10 @@ impl Merger {
         }
     }
 
+    pub(crate) fn leads(&self) -> bool {
+        self.leadership.borrow().leading().is_some()
+    }
+
     fn check_leading(&self, term: Option<Term>) -> Result<(), TxnError> {
         match &*self.leadership.borrow() {
             Leadership::Leading { term: leading } if term.is_none_or(|term| term == *leading) => Ok(()),

@@ -1,0 +1,62 @@
+//! When the client streams its calls, and what it reports when the stream fails.
+
+use calamus_proto::STREAM_SLOTS;
+use futures::future::join_all;
+
+use crate::scripted_test::{Answer, Fake, cluster, refuse};
+use crate::{Client, Options, Outcome, Txn};
+
+async fn node_and_client(has_streams: bool) -> (Fake, Client) {
+    let node = cluster(1).remove(0);
+    node.script.lock().unwrap().streamed = has_streams.then(Vec::new);
+    let client = Client::connect([&node.address], Options::default()).await.unwrap();
+    (node, client)
+}
+
+fn messages(node: &Fake) -> Vec<usize> {
+    node.script.lock().unwrap().streamed.clone().unwrap()
+}
+
+#[tokio::test]
+async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
+    let (node, client) = node_and_client(true).await;
+    client.put("t", "k", "v").await.unwrap();
+    assert!(messages(&node).is_empty(), "a lone call opens no stream");
+    let entries = join_all((0..20).map(|key| client.get("t", vec![key]))).await;
+    assert!(entries.into_iter().map(|entry| entry.unwrap().unwrap().key[0]).eq(0..20));
+    assert_eq!(messages(&node), [19]);
+}
+
+#[tokio::test]
+async fn a_node_without_streams_gets_each_call_once() {
+    let (node, client) = node_and_client(false).await;
+    let done = join_all((0..20).map(|_| client.put("t", "k", "v"))).await;
+    assert!(done.into_iter().all(|done| done.unwrap().attempts == 1));
+    assert_eq!(node.txns(), 20);
+}
+
+#[tokio::test]
+async fn calls_beyond_the_slots_go_alone() {
+    let (node, client) = node_and_client(true).await;
+    let client = client.streaming();
+    node.answer([Answer::Hang]);
+    let reading = || Box::pin(client.txn(Txn::new().put("t", "k", "v").get("t", "k")));
+    let mut stuck = join_all((0..STREAM_SLOTS / 16).map(|_| reading()));
+    while node.script.lock().unwrap().answers.len() == 1 {
+        assert!(futures::poll!(&mut stuck).is_pending());
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(reading().await.unwrap().attempts, 1);
+}
+
+#[tokio::test]
+async fn sent_calls_are_unknown_and_not_repeated_however_the_stream_ends() {
+    for end in [Answer::Die, refuse(false, "stopping", "", true)] {
+        let (node, client) = node_and_client(true).await;
+        let client = client.streaming();
+        node.answer([Answer::Ok, end]);
+        let results = join_all((0..5).map(|_| client.put("t", "k", "v"))).await;
+        assert!(results.iter().all(|result| Outcome::of(result) == Outcome::Unknown), "{results:?}");
+        assert_eq!((messages(&node), node.txns()), (vec![5], 2));
+    }
+}

@@ -1,0 +1,54 @@
+//! The codec of all calls: tonic's protobuf codec with buffers that fit their messages.
+//!
+//! tonic starts each call with two buffers of 8 KiB, and doubles the send buffer while it encodes. That copies a large
+//! message about twice.
+
+use std::marker::PhantomData;
+
+use prost::Message;
+use tonic::Status;
+use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
+use tonic_prost::ProstDecoder;
+
+fn buffers() -> BufferSettings {
+    BufferSettings::new(512, 32 << 10)
+}
+
+pub struct FittedCodec<Sent, Received>(PhantomData<(Sent, Received)>);
+
+impl<Sent, Received> Default for FittedCodec<Sent, Received> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<Sent: Message + 'static, Received: Message + Default + 'static> Codec for FittedCodec<Sent, Received> {
+    type Encode = Sent;
+    type Decode = Received;
+    type Encoder = FittedEncoder<Sent>;
+    type Decoder = ProstDecoder<Received>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        FittedEncoder(PhantomData)
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstDecoder::new(buffers())
+    }
+}
+
+pub struct FittedEncoder<Sent>(PhantomData<Sent>);
+
+impl<Sent: Message> Encoder for FittedEncoder<Sent> {
+    type Item = Sent;
+    type Error = Status;
+
+    fn encode(&mut self, message: Sent, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(message.encoded_len());
+        message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}

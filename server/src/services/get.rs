@@ -1,0 +1,78 @@
+//! Reads one key, for `Kv.Get` and for the gets of a stream.
+
+use bytes::Bytes;
+use calamus_engine::ReadTxn;
+use calamus_proto::v1::{Entry, GetRequest, GetResponse};
+use calamus_replication::Node;
+use calamus_replication::error::TxnError;
+
+use super::kv::consistency;
+use super::{read_pool, scan};
+
+/// The largest value that is copied on the worker thread of the call. Larger values may need disk reads and go to the
+/// read pool, because the workers also run the consensus, whose heartbeats must not wait for the disk.
+pub const INLINE_BYTES: usize = 64 << 10;
+
+/// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `memory` without holding a snapshot.
+pub async fn run(node: &Node, request: GetRequest, memory: impl Future) -> Result<GetResponse, TxnError> {
+    let GetRequest { tree, key, at_least, .. } = request;
+    let consistency = consistency(request.consistency)?;
+    scan::check_tree_name(&tree)?;
+    scan::check_key(&key)?;
+    let (txn, mut point) = node.read_at_least(consistency, at_least.unwrap_or_default()).await?;
+    if let Lookup::Copied(entry) = find(txn, &tree, &key, INLINE_BYTES)? {
+        return Ok(GetResponse { entry, read_point: Some(point) });
+    }
+    memory.await;
+    // A later snapshot includes all that the first one did, so it needs no second quorum round.
+    let txn = node.engine().read();
+    point.txn_id = txn.txn_id().0;
+    match Box::pin(read_pool::run(move || find(txn, &tree, &key, usize::MAX))).await?? {
+        Lookup::Copied(entry) => Ok(GetResponse { entry, read_point: Some(point) }),
+        Lookup::TooLarge => unreachable!("there is no size limit"),
+    }
+}
+
+enum Lookup {
+    Copied(Option<Entry>),
+    TooLarge,
+}
+
+/// Copies an entry of at most `max_bytes`, and drops the snapshot.
+fn find(txn: ReadTxn, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Lookup, TxnError> {
+    let Some(found) = txn.get(tree, key).map_err(scan::read_failed)? else {
+        return scan::check_tree_exists(&txn, tree).map(|()| Lookup::Copied(None));
+    };
+    if found.value.len() > max_bytes {
+        return Ok(Lookup::TooLarge);
+    }
+    let value = found.value.to_vec().map_err(scan::read_failed)?.into();
+    Ok(Lookup::Copied(Some(Entry { key: key.clone(), value, version: found.version.0 })))
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_engine::Database;
+
+    use super::*;
+
+    #[test]
+    fn a_large_value_is_detected_before_it_is_copied() {
+        let temp = tempfile::tempdir().unwrap();
+        let database = Database::open(temp.path()).unwrap();
+        let put_both = |txn: &mut calamus_engine::Batch| {
+            txn.create_tree("t")?;
+            txn.put("t", b"small", &vec![1; INLINE_BYTES])?;
+            txn.put("t", b"large", &vec![2; INLINE_BYTES + 1])
+        };
+        database.write(put_both).unwrap();
+        let lookup = |key: &'static str, limit| find(database.read(), "t", &Bytes::from(key), limit).unwrap();
+        assert!(
+            matches!(lookup("small", INLINE_BYTES), Lookup::Copied(Some(entry)) if entry.value.len() == INLINE_BYTES)
+        );
+        assert!(matches!(lookup("none", INLINE_BYTES), Lookup::Copied(None)));
+        assert!(matches!(lookup("large", INLINE_BYTES), Lookup::TooLarge));
+        let Lookup::Copied(Some(copied)) = lookup("large", usize::MAX) else { panic!("the value was not copied") };
+        assert!(copied.value == vec![2; INLINE_BYTES + 1] && copied.version == 1);
+    }
+}
