@@ -9,6 +9,8 @@ use calamus_proto::v1::{KeyBounds, WatchChange};
 use crate::KeyRange;
 
 /// A committed transaction that matches a watch.
+///
+/// Its keys and values share a buffer with the others of its batch. Copy those that you keep for long.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct WatchedTxn {

@@ -8,8 +8,10 @@
 //!
 //! Each watch has its own connection, so that a slow consumer does not fill the flow-control window of other calls.
 
+mod batches;
 mod change;
 mod error;
+mod messages;
 mod order;
 mod position;
 mod start;
@@ -17,18 +19,18 @@ mod start;
 use std::fmt;
 use std::time::Duration;
 
+use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
-use calamus_proto::v1::{
-    Member, Range, ReadPoint, WatchEnd, WatchNow, WatchOldest, WatchRequest, WatchResponse, watch_end,
-};
+use calamus_proto::v1::{Member, Range, ReadPoint, WatchEnd, WatchNow, WatchOldest, WatchRequest, watch_end};
 use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Streaming;
 
+use batches::Unpacker;
 pub use change::{Change, WatchedTxn};
 use error::NotHeldBy;
 pub use error::WatchError;
+use messages::WatchMessages;
 use order::{Cursor, OrderViolation};
 pub use position::{Position, PositionError};
 pub(crate) use start::StartingWatches;
@@ -85,7 +87,8 @@ const STALE: Duration = Duration::from_secs(1);
 /// A stream from one node.
 struct Connected {
     address: String,
-    messages: Streaming<WatchResponse>,
+    messages: WatchMessages,
+    unpacker: Unpacker,
 }
 
 /// A stream of committed changes. Created by [`crate::Tree::watch`] or [`Client::watch_all`].
@@ -188,15 +191,34 @@ impl Watch {
     /// # Errors
     /// [`WatchError`].
     pub async fn next_event(&mut self) -> Result<WatchEvent, WatchError> {
+        loop {
+            if let Some(event) = self.next_unpacked()? {
+                return Ok(event);
+            }
+            // The box keeps this future small for the many calls that end above.
+            if let Some(event) = Box::pin(self.receive()).await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Takes a transaction from the batches already received.
+    fn next_unpacked(&mut self) -> Result<Option<WatchEvent>, WatchError> {
+        let Some(connected) = &mut self.connected else { return Ok(None) };
+        let next = connected.unpacker.next();
+        let taken = next.and_then(|next| next.map(|(follows, txn)| self.cursor.batched(follows, txn)).transpose());
+        taken.map_err(|violation| self.out_of_order(violation))
+    }
+
+    /// Receives one message, and reconnects as needed. Returns `None` for batches, and for a part of a transaction.
+    async fn receive(&mut self) -> Result<Option<WatchEvent>, WatchError> {
         let (mut failures, mut failed, mut since) = (0, None, Instant::now());
         loop {
             let broken = match self.try_next(failed.as_deref()).await {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => continue,
+                Ok(event) => return Ok(event),
                 Err(broken) => broken,
             };
-            let address = self.connected.take().map(|connected| connected.address);
-            self.cursor.discard_parts();
+            let address = self.disconnect();
             match broken {
                 StreamEnd::Fatal(error) => return Err(error),
                 StreamEnd::NotHeld { oldest, members } => {
@@ -242,7 +264,7 @@ impl Watch {
         }
     }
 
-    /// Receives one message. Returns `None` if it does not complete an event.
+    /// One attempt of [`Self::receive`].
     async fn try_next(&mut self, failed: Option<&str>) -> Result<Option<WatchEvent>, StreamEnd> {
         if let Some(begin) = &mut self.begin {
             let begun = begin.wait(self.client.options.deadline).await;
@@ -280,7 +302,15 @@ impl Watch {
             Ok(Err(status)) => return Err(StreamEnd::AttemptError(AttemptError::of(&status, &connected.address))),
             Err(_) => return Err(StreamEnd::AttemptError(AttemptError::silent(&connected.address, gap))),
         };
-        let taken = match message.event {
+        let event = match message.content {
+            Some(Content::List(list)) => {
+                connected.unpacker.load(list);
+                return Ok(None);
+            }
+            Some(Content::Single(single)) => single.event,
+            None => None,
+        };
+        let taken = match event {
             Some(Event::Begin(begin)) => {
                 self.not_held = NotHeldBy::default();
                 self.cursor.begin(begin.position.unwrap_or_default()).map(Some)
@@ -296,10 +326,19 @@ impl Watch {
             // An event from a newer version. Skipping it could lose changes.
             None => return Err(lost(&connected.address, "it sent an event unknown to this version")),
         };
-        taken.map_err(|OrderViolation(what)| {
-            let (position, node) = (self.cursor.position_or_start(), self.node().unwrap_or_default().to_owned());
-            StreamEnd::Fatal(WatchError::OutOfOrder { position, node, what })
-        })
+        taken.map_err(|violation| StreamEnd::Fatal(self.out_of_order(violation)))
+    }
+
+    /// Leaves the node that broke the order.
+    fn out_of_order(&mut self, OrderViolation(what): OrderViolation) -> WatchError {
+        let node = self.disconnect().unwrap_or_default();
+        WatchError::OutOfOrder { position: self.cursor.position_or_start(), node, what }
+    }
+
+    /// Drops the stream with all that is not yet delivered. Returns the node's address.
+    fn disconnect(&mut self) -> Option<String> {
+        self.cursor.discard_parts();
+        self.connected.take().map(|connected| connected.address)
     }
 
     async fn connect(&mut self, failed: Option<&str>) -> Result<(), StreamEnd> {
@@ -325,18 +364,15 @@ impl Watch {
             include_system: self.options.include_system,
             heartbeat_ms,
         };
-        let call = async {
-            let mut node = discovery.pool.for_watch(&address).await?;
-            node.watch(discovery.pool.request(request)).await.map_err(|status| AttemptError::of(&status, &address))
-        };
+        let call = WatchMessages::open(&discovery.pool, &address, request);
         let limit = options.attempt_timeout;
         let answered = discovery
             .with_diagnosis(timeout(limit, call))
             .await
             .unwrap_or_else(|_| Err(AttemptError::silent(&address, limit)));
-        let messages = answered.map_err(StreamEnd::AttemptError)?.into_inner();
+        let messages = answered.map_err(StreamEnd::AttemptError)?;
         tracing::debug!(address, "watching");
-        self.connected = Some(Connected { address, messages });
+        self.connected = Some(Connected { address, messages, unpacker: Unpacker::default() });
         Ok(())
     }
 

@@ -54,10 +54,7 @@ impl Cursor {
 
     /// Accepts a transaction or a part of one. Returns `None` until the transaction is complete.
     pub(super) fn transaction(&mut self, part: WatchTransaction) -> Result<Option<WatchEvent>, OrderViolation> {
-        let current = self.position.as_ref().map(|position| position.txn_id);
-        if current != Some(part.follows) || part.txn_id <= part.follows {
-            return Err(OrderViolation(format!("txn {} after txn {}", part.txn_id, part.follows)));
-        }
+        self.check_next(part.follows, part.txn_id)?;
         let more = part.more;
         let whole = match self.parts.take() {
             None => part,
@@ -80,6 +77,21 @@ impl Cursor {
         };
         self.advance(txn_id, false)?;
         Ok(Some(WatchEvent::Txn(WatchedTxn { txn_id, wall_time_micros, changes })))
+    }
+
+    /// Accepts a transaction from a batch.
+    pub(super) fn batched(&mut self, follows: u64, txn: WatchedTxn) -> Result<WatchEvent, OrderViolation> {
+        self.check_next(follows, txn.txn_id)?;
+        self.advance(txn.txn_id, false)?;
+        Ok(WatchEvent::Txn(txn))
+    }
+
+    fn check_next(&self, follows: u64, txn_id: u64) -> Result<(), OrderViolation> {
+        let current = self.position.as_ref().map(|position| position.txn_id);
+        if current != Some(follows) || txn_id <= follows {
+            return Err(OrderViolation(format!("txn {txn_id} after txn {follows}")));
+        }
+        Ok(())
     }
 
     /// Moves the position forward. With `may_stay`, `txn_id` may equal the current position.

@@ -1,8 +1,9 @@
-//! Watches against scripted nodes.
+//! Watches against scripted nodes. Like version 0.1.0, these have no `WatchBatches`.
 
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
-    PutChange, WatchBegin, WatchChange, WatchNotHeld, WatchPosition, WatchProgress, WatchTransaction,
+    PutChange, WatchBatch, WatchBatchList, WatchBegin, WatchChange, WatchNotHeld, WatchPosition, WatchProgress,
+    WatchResponse, WatchTransaction,
 };
 
 use super::*;
@@ -217,4 +218,47 @@ async fn a_purged_position_is_tried_on_all_other_nodes() {
     let mut watch = watch(&fakes, WatchFrom::After(Position::after_txn(5))).await;
     assert_eq!(watch.next().await.unwrap().txn_id, 6);
     assert_eq!(watch.node(), Some(fakes[2].address.as_str()));
+}
+
+/// Unpacks `batch` for a watch at txn 5, and returns the txn ids.
+fn unpacked(follows: u64, batch: &WatchBatch) -> Result<Vec<u64>, OrderViolation> {
+    let (mut unpacker, mut cursor, mut ids) = (Unpacker::default(), Cursor::at(Some(at(5).into())), Vec::new());
+    unpacker.load(WatchBatchList { follows, batches: vec![prost::Message::encode_to_vec(batch).into()] });
+    while let Some((follows, txn)) = unpacker.next()? {
+        cursor.batched(follows, txn)?;
+        ids.push(cursor.position_or_start().txn_id);
+    }
+    Ok(ids)
+}
+
+#[test]
+fn a_malformed_or_misplaced_batch_is_an_error() {
+    let good = WatchBatch {
+        wall_time_micros: 1,
+        trees: vec!["t".to_owned()],
+        txn_ids: vec![7, 9],
+        change_counts: vec![2, 1],
+        put_trees: vec![1, 0, 1],
+        key_lengths: vec![1, 2],
+        value_lengths: vec![3, 0],
+        keys_and_values: "kvvvkk".into(),
+        other_changes: vec![WatchChange::default()],
+    };
+    assert_eq!(unpacked(5, &good), Ok(vec![7, 9]));
+    assert!(unpacked(4, &good).is_err() && unpacked(6, &good).is_err());
+    let faults: [fn(&mut WatchBatch); 8] = [
+        |batch| batch.txn_ids[1] = 7,
+        |batch| batch.txn_ids.truncate(1),
+        |batch| batch.change_counts[0] = u32::MAX,
+        |batch| batch.put_trees[2] = 2,
+        |batch| batch.key_lengths[1] = 3,
+        |batch| batch.value_lengths.truncate(1),
+        |batch| batch.other_changes.clear(),
+        |batch| batch.other_changes[0].tree = 1,
+    ];
+    for fault in faults {
+        let mut bad = good.clone();
+        fault(&mut bad);
+        assert!(unpacked(5, &bad).is_err(), "{bad:?}");
+    }
 }

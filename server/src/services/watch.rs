@@ -1,7 +1,8 @@
 //! `calamus.v1.Watch`: committed changes as a stream, on any node. See [`crate::watch`].
 
-use calamus_proto::v1::WatchRequest;
 use calamus_proto::v1::watch_server::Watch;
+use calamus_proto::v1::{WatchBatchesRequest, WatchBatchesResponse, WatchRequest};
+use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use crate::services::status::of_txn_error;
@@ -13,6 +14,14 @@ impl Watch for Watches {
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
         let started = self.start(request.into_inner()).await;
+        started.map(Response::new).map_err(|error| of_txn_error(&error))
+    }
+
+    async fn watch_batches(
+        &self,
+        request: Request<WatchBatchesRequest>,
+    ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
+        let started = self.start_batched(request.into_inner().watch.unwrap_or_default()).await;
         started.map(Response::new).map_err(|error| of_txn_error(&error))
     }
 }

@@ -9,7 +9,7 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
     DeleteChange, DeleteRangeChange, KeyBounds, PutChange, TreeCreated, TreeDropped, TreeRenamed, ValueChange,
-    ValuesRemoved, WatchChange, WatchTransaction,
+    ValuesRemoved, WatchBatch, WatchChange, WatchTransaction,
 };
 use calamus_replication::leader::execute::range::KeyRange;
 use prost::Message;
@@ -19,6 +19,7 @@ use prost::Message;
 const CHANGES_BYTES: usize = MAX_MESSAGE_BYTES - (512 << 10);
 
 /// The selection that a watcher asked for.
+#[derive(PartialEq, Eq)]
 pub struct Filter {
     /// The tree; `None` for all.
     pub tree: Option<String>,
@@ -88,7 +89,38 @@ impl Filter {
         messages.push(message);
     }
 
-    fn wants(&self, frame: &FrameChanges, change: &Change) -> bool {
+    /// Builds one batch of the matching changes in `new`, whatever its size.
+    pub fn batch(&self, frame: &FrameChanges, new: &[Change]) -> WatchBatch {
+        let mut batch = WatchBatch { wall_time_micros: frame.wall_time_micros(), ..WatchBatch::default() };
+        let (mut tree_indexes, mut keys_and_values) = (vec![None; frame.trees().len()], Vec::new());
+        for change in new.iter().filter(|change| self.wants(frame, change)) {
+            if batch.txn_ids.last() != Some(&change.txn.0) {
+                batch.txn_ids.push(change.txn.0);
+                batch.change_counts.push(0);
+            }
+            *batch.change_counts.last_mut().expect("each transaction has a count") += 1;
+            let tree = *tree_indexes[usize::from(change.tree)].get_or_insert_with(|| {
+                batch.trees.push(frame.trees()[usize::from(change.tree)].clone());
+                batch.trees.len() as u32 - 1
+            });
+            match self.kind(&change.kind) {
+                Kind::Put(PutChange { key, value }) => {
+                    batch.put_trees.push(tree + 1);
+                    batch.key_lengths.push(key.len() as u32);
+                    batch.value_lengths.push(value.len() as u32);
+                    keys_and_values.extend([key, value]);
+                }
+                other => {
+                    batch.put_trees.push(0);
+                    batch.other_changes.push(WatchChange { tree, kind: Some(other) });
+                }
+            }
+        }
+        WatchBatch { keys_and_values: keys_and_values.concat().into(), ..batch }
+    }
+
+    /// Whether a change of `frame` matches.
+    pub fn wants(&self, frame: &FrameChanges, change: &Change) -> bool {
         let name = frame.trees()[usize::from(change.tree)].as_str();
         let wants_tree = |name: &str| match &self.tree {
             Some(tree) => tree == name,

@@ -1,8 +1,11 @@
 //! Tests of the messages that each filter produces.
 
+use std::sync::Arc;
+
 use calamus_engine::{Batch, Database, TxnId};
 
 use super::*;
+use crate::watch::shared::SharedFrame;
 
 /// Commits `txns`, and returns each frame with its number of new changes.
 fn frames(txns: &[&dyn Fn(&mut Batch)]) -> Vec<(FrameChanges, usize)> {
@@ -155,4 +158,22 @@ fn the_largest_transactions_fit_into_one_message() {
         assert_eq!(sent[1].changes.len(), count);
         assert!(sent[1].encoded_len() < MAX_MESSAGE_BYTES);
     }
+}
+
+#[test]
+fn equal_filters_share_a_batch_within_the_frames_budget() {
+    let mut frames = frames(&[&|batch| {
+        batch.create_tree("a").unwrap();
+        batch.put("a", b"a long key", &vec![7; 100_000]).unwrap();
+    }]);
+    let (frame, new) = frames.remove(0);
+    let frame = SharedFrame::new(frame);
+    let encode = |filter: &Arc<Filter>, new| frame.batch(filter, new).unwrap().bytes;
+    let prefixes = || (0..8).map(|length| Arc::new(filter("a", &"a long key"[..length]))).collect::<Vec<_>>();
+    let (first, second) = (prefixes(), prefixes());
+    let shares = |(first, second)| encode(first, new).as_ptr() == encode(second, new).as_ptr();
+    let shared = first.iter().zip(&second).filter(|pair| shares(*pair)).count();
+    assert!((2..=3).contains(&shared), "{shared} copies of the value are kept");
+    assert_ne!(encode(&first[0], new - 1), encode(&first[0], new), "a watcher that starts within the frame");
+    assert!(encode(&Arc::new(Filter { keys_only: true, ..filter("a", "") }), new).len() < 100);
 }

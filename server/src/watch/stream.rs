@@ -7,11 +7,12 @@ use std::time::Duration;
 use calamus_engine::TxnId;
 use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
 use calamus_engine::replica::{Engine, Timeline};
+use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    Consistency, WatchBegin, WatchEnd, WatchNotHeld, WatchOtherTimeline, WatchPosition, WatchProgress, WatchRequest,
-    WatchResponse, watch_end,
+    Consistency, WatchBatchList, WatchBatchesResponse, WatchBegin, WatchEnd, WatchNotHeld, WatchOtherTimeline,
+    WatchPosition, WatchProgress, WatchRequest, WatchResponse, watch_end,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -21,10 +22,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tonic::codegen::BoxStream;
 use tracing::warn;
 
 use super::READ_BYTES;
 use super::filter::Filter;
+use super::pace::Pace;
+use super::shared::SharedFrame;
 use super::tip::{RingLookup, SharedTip, Tip, TipEnded, TipPosition};
 use crate::services::status::of_txn_error;
 
@@ -34,6 +38,9 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 const MIN_HEARTBEAT: Duration = Duration::from_millis(50);
 /// Frames up to this size are converted to messages on the worker thread; larger frames on a blocking thread.
 const INLINE_BYTES: usize = 256 << 10;
+/// A larger batch is sent as single transactions, which can be split. A list is sent once it has [`READ_BYTES`], so it
+/// stays well below the limit of a message.
+const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// The response stream of a watch.
 pub type WatchStream = ReceiverStream<Result<WatchResponse, Status>>;
@@ -43,6 +50,37 @@ pub type WatchStream = ReceiverStream<Result<WatchResponse, Status>>;
 pub struct Watches {
     node: Node,
     tip: SharedTip,
+    pace: Arc<Pace>,
+}
+
+/// Where a watcher's messages go.
+enum Outlet {
+    Single(mpsc::Sender<Result<WatchResponse, Status>>),
+    Batched(BatchSender),
+}
+
+type BatchSender = mpsc::Sender<Result<WatchBatchesResponse, Status>>;
+
+impl Outlet {
+    async fn send(&self, event: Result<Event, Status>) -> Result<(), StreamEnd> {
+        let message = event.map(|event| WatchResponse { event: Some(event) });
+        match self {
+            Outlet::Single(sender) => sender.send(message).await.map_err(|_| StreamEnd::Disconnected),
+            Outlet::Batched(sender) => send_content(sender, message.map(Content::Single)).await,
+        }
+    }
+
+    async fn closed(&self) {
+        match self {
+            Outlet::Single(sender) => sender.closed().await,
+            Outlet::Batched(sender) => sender.closed().await,
+        }
+    }
+}
+
+async fn send_content(sender: &BatchSender, content: Result<Content, Status>) -> Result<(), StreamEnd> {
+    let message = content.map(|content| WatchBatchesResponse { content: Some(content) });
+    sender.send(message).await.map_err(|_| StreamEnd::Disconnected)
 }
 
 /// Why a stream ends.
@@ -57,7 +95,7 @@ enum StreamEnd {
 impl Watches {
     /// Creates the watch service for `node`.
     pub fn new(node: Node) -> Watches {
-        Watches { node, tip: SharedTip::default() }
+        Watches { node, tip: SharedTip::default(), pace: Arc::default() }
     }
 
     /// Starts a watch. An unusable start position is reported within the stream.
@@ -65,6 +103,22 @@ impl Watches {
     /// # Errors
     /// If the request is invalid, or if it starts at "now" and the linearizable read fails.
     pub async fn start(&self, request: WatchRequest) -> Result<WatchStream, TxnError> {
+        let (sender, receiver) = mpsc::channel(1);
+        self.spawn(request, Outlet::Single(sender)).await?;
+        Ok(ReceiverStream::new(receiver))
+    }
+
+    /// As [`Self::start`], with many transactions in one message.
+    pub(crate) async fn start_batched(
+        &self,
+        request: WatchRequest,
+    ) -> Result<BoxStream<WatchBatchesResponse>, TxnError> {
+        let (sender, receiver) = mpsc::channel(1);
+        self.spawn(request, Outlet::Batched(sender)).await?;
+        Ok(Box::pin(ReceiverStream::new(receiver)))
+    }
+
+    async fn spawn(&self, request: WatchRequest, outlet: Outlet) -> Result<(), TxnError> {
         let filter = filter_of(&request)?;
         let start = match request.start {
             Some(Start::Now(_)) => {
@@ -85,10 +139,9 @@ impl Watches {
             0 => HEARTBEAT,
             millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
-        let (sender, receiver) = mpsc::channel(1);
-        let watcher = Watcher { node: self.node.clone(), filter: Arc::new(filter), tip, heartbeat, sender };
-        tokio::spawn(watcher.run(start));
-        Ok(ReceiverStream::new(receiver))
+        let (node, pace) = (self.node.clone(), self.pace.clone());
+        tokio::spawn(Watcher { node, filter: Arc::new(filter), tip, pace, heartbeat, outlet }.run(start));
+        Ok(())
     }
 }
 
@@ -106,8 +159,9 @@ struct Watcher {
     node: Node,
     filter: Arc<Filter>,
     tip: Arc<Tip>,
+    pace: Arc<Pace>,
     heartbeat: Duration,
-    sender: mpsc::Sender<Result<WatchResponse, Status>>,
+    outlet: Outlet,
 }
 
 impl Watcher {
@@ -122,12 +176,12 @@ impl Watcher {
                     not_held.members =
                         self.node.members().into_iter().filter(|member| member.raft_id != this).collect();
                 }
-                Ok(message(Event::End(WatchEnd { why: Some(why) })))
+                Ok(Event::End(WatchEnd { why: Some(why) }))
             }
             StreamEnd::Failed(error) => Err(of_txn_error(&error)),
         };
         // The client may have disconnected by now.
-        let _ = self.sender.send(last).await;
+        let _ = self.outlet.send(last).await;
     }
 
     async fn follow(&self, start: Start) -> Result<Infallible, StreamEnd> {
@@ -139,13 +193,31 @@ impl Watcher {
             applied_txn: self.node.engine().applied().txn_id.0,
         };
         let mut last_sent = place.through().0;
+        let mut turn_start = last_sent;
         self.send(Event::Begin(begin)).await?;
         let mut beat = Instant::now() + self.heartbeat;
         loop {
-            for frame in self.next_frames(&mut place, &mut reached, beat).await? {
-                if self.send_frame(&mut place, frame, &mut last_sent).await? {
-                    beat = Instant::now() + self.heartbeat;
+            let (frames, before) = (self.next_frames(&mut place, &mut reached, beat).await?, last_sent);
+            match &self.outlet {
+                Outlet::Single(_) => {
+                    for frame in frames {
+                        let new = place.take(&frame.changes).map_err(ended)?.len();
+                        self.send_singly(&frame, new, &mut last_sent).await?;
+                    }
                 }
+                Outlet::Batched(_) if frames.is_empty() => {}
+                Outlet::Batched(sender) => {
+                    // A full read means that the turn is not over: more frames are probably waiting.
+                    let full = frames.iter().map(|frame| frame.bytes()).sum::<usize>() >= READ_BYTES;
+                    self.send_batches(sender, &mut place, frames, &mut last_sent).await?;
+                    if !full {
+                        let txns = place.through().0 - std::mem::replace(&mut turn_start, place.through().0);
+                        self.tip.pause(self.pace.after_turn(txns, last_sent != before)).await;
+                    }
+                }
+            }
+            if last_sent != before {
+                beat = Instant::now() + self.heartbeat;
             }
             if Instant::now() >= beat {
                 last_sent = place.through().0;
@@ -163,7 +235,7 @@ impl Watcher {
         place: &mut FeedPlace,
         reached: &mut watch::Receiver<TipPosition>,
         beat: Instant,
-    ) -> Result<Vec<Arc<FrameChanges>>, StreamEnd> {
+    ) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
         let ended = reached.borrow_and_update().ended.clone();
         if ended == Some(TipEnded::Closed) {
             return Err(stopping());
@@ -184,39 +256,77 @@ impl Watcher {
                     // This cannot fail: the watcher keeps the tip, and so the sender, alive.
                     _ = reached.changed() => {}
                     () = tokio::time::sleep_until(beat) => {}
-                    () = self.sender.closed() => return Err(StreamEnd::Disconnected),
+                    () = self.outlet.closed() => return Err(StreamEnd::Disconnected),
                 }
                 Ok(Vec::new())
             }
         }
     }
 
-    /// Sends the matching changes of a frame, and returns whether there were any. Updates `last_sent`, the client's
-    /// position.
-    async fn send_frame(
+    /// Sends the matching changes of `frames` in as few messages as possible. Updates `last_sent`, the client's position.
+    async fn send_batches(
         &self,
+        sender: &BatchSender,
         place: &mut FeedPlace,
-        frame: Arc<FrameChanges>,
+        frames: Vec<Arc<SharedFrame>>,
         last_sent: &mut u64,
-    ) -> Result<bool, StreamEnd> {
-        let new = place.take(&frame).map_err(ended)?.len();
-        if new == 0 {
-            return Ok(false);
+    ) -> Result<(), StreamEnd> {
+        let mut frames = frames.into_iter();
+        while frames.len() > 0 {
+            let mut list = WatchBatchList { follows: *last_sent, batches: Vec::new() };
+            let (mut bytes, mut too_large) = (0, None);
+            while bytes < READ_BYTES
+                && let Some(frame) = frames.next()
+            {
+                let new = place.take(&frame.changes).map_err(ended)?.len();
+                let Some(batch) = self.convert(&frame, move |frame, filter| frame.batch(filter, new)).await? else {
+                    continue;
+                };
+                if batch.bytes.len() > MAX_BATCH_BYTES {
+                    too_large = Some((frame, new));
+                    break;
+                }
+                *last_sent = batch.last_txn;
+                bytes += batch.bytes.len();
+                list.batches.push(batch.bytes);
+            }
+            if !list.batches.is_empty() {
+                send_content(sender, Ok(Content::List(list))).await?;
+            }
+            if let Some((frame, new)) = too_large {
+                self.send_singly(&frame, new, last_sent).await?;
+            }
         }
-        let (filter, follows) = (self.filter.clone(), *last_sent);
-        let bytes = frame.frame().frame_bytes();
-        let make = move || filter.messages(&frame, frame.last(new), follows);
-        let messages = if bytes <= INLINE_BYTES { make() } else { self.blocking(move |_| make()).await? };
-        let any = !messages.is_empty();
-        for transaction in messages {
+        Ok(())
+    }
+
+    /// Sends a message for each matching transaction in the last `new` changes of a frame. Updates `last_sent`.
+    async fn send_singly(&self, frame: &Arc<SharedFrame>, new: usize, last_sent: &mut u64) -> Result<(), StreamEnd> {
+        let follows = *last_sent;
+        let messages =
+            self.convert(frame, move |frame, filter| filter.messages(&frame.changes, frame.changes.last(new), follows));
+        for transaction in messages.await? {
             *last_sent = transaction.txn_id;
             self.send(Event::Transaction(transaction)).await?;
         }
-        Ok(any)
+        Ok(())
     }
 
     async fn send(&self, event: Event) -> Result<(), StreamEnd> {
-        self.sender.send(Ok(message(event))).await.map_err(|_| StreamEnd::Disconnected)
+        self.outlet.send(Ok(event)).await
+    }
+
+    /// Runs `work` on this thread, or on a blocking thread if the frame is large.
+    async fn convert<T: Send + 'static>(
+        &self,
+        frame: &Arc<SharedFrame>,
+        work: impl FnOnce(&SharedFrame, &Arc<Filter>) -> T + Send + 'static,
+    ) -> Result<T, StreamEnd> {
+        if frame.bytes() <= INLINE_BYTES {
+            return Ok(work(frame, &self.filter));
+        }
+        let (frame, filter) = (frame.clone(), self.filter.clone());
+        self.blocking(move |_| work(&frame, &filter)).await
     }
 
     /// Runs work that may wait for the disk on a blocking thread.
@@ -240,10 +350,6 @@ fn stopping() -> StreamEnd {
 fn unreadable(why: &dyn std::fmt::Display) -> StreamEnd {
     let text = format!("this node cannot read its journal: {why}; watch on another node, from the last position");
     StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, text))
-}
-
-fn message(event: Event) -> WatchResponse {
-    WatchResponse { event: Some(event) }
 }
 
 fn position(engine: &Engine, txn_id: TxnId) -> WatchPosition {
@@ -272,9 +378,9 @@ fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd>
 }
 
 /// Reads and decodes frames from the journal.
-fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<FrameChanges>>, StreamEnd> {
+fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
     let frames = engine.committed_frames(from, READ_BYTES).map_err(|error| of_feed(engine, error))?;
-    let decoded = frames.into_iter().map(|frame| FrameChanges::decode(frame).map(Arc::new));
+    let decoded = frames.into_iter().map(|frame| FrameChanges::decode(frame).map(SharedFrame::new));
     decoded.collect::<Result<_, _>>().map_err(|error| {
         warn!(%error, "a frame cannot be read as changes");
         unreadable(&error)

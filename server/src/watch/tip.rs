@@ -9,14 +9,16 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use calamus_engine::replica::feed::FrameChanges;
 use calamus_engine::replica::{Engine, JournalTail, LogId, LogIndex, TailCloser, TailError};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tracing::{debug, warn};
 
 use super::TIP_BYTES;
+use super::shared::SharedFrame;
 
 /// The position of the tip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +41,7 @@ pub enum TipEnded {
 /// The result of looking up a frame in the ring.
 pub enum RingLookup {
     /// The frame and its successors, in order.
-    Frames(Vec<Arc<FrameChanges>>),
+    Frames(Vec<Arc<SharedFrame>>),
     /// The frame is older than the ring and must be read from the journal.
     Older,
     /// The frame has not arrived yet.
@@ -48,14 +50,18 @@ pub enum RingLookup {
 
 #[derive(Default)]
 struct Ring {
-    frames: VecDeque<Arc<FrameChanges>>,
+    frames: VecDeque<Arc<SharedFrame>>,
     bytes: usize,
+    /// The bytes pushed since [`Tip::turned`] was last notified.
+    fresh_bytes: usize,
 }
 
 /// The newest frames of a node. Each watcher holds a reference.
 pub struct Tip {
     ring: Mutex<Ring>,
     reached: watch::Sender<TipPosition>,
+    /// Notified each time a third of the ring has been replaced.
+    turned: Notify,
     /// Closes the thread's journal reader.
     closer: Mutex<TailCloser>,
 }
@@ -85,7 +91,8 @@ impl SharedTip {
         let next = first_unstable_index(engine);
         let tail = engine.tail(next);
         let (reached, _) = watch::channel(TipPosition { before: next, ended: None });
-        let tip = Arc::new(Tip { ring: Mutex::default(), reached, closer: Mutex::new(tail.closer()) });
+        let tip =
+            Arc::new(Tip { ring: Mutex::default(), reached, turned: Notify::new(), closer: Mutex::new(tail.closer()) });
         let (engine, weak) = (engine.clone(), Arc::downgrade(&tip));
         std::thread::Builder::new().name("watch-tip".to_owned()).spawn(move || follow(&engine, tail, &weak))?;
         *current = Arc::downgrade(&tip);
@@ -134,14 +141,14 @@ impl Tip {
     pub fn lookup(&self, next: LogIndex, max_bytes: usize) -> RingLookup {
         let ring = self.ring.lock();
         let before = self.reached.borrow().before;
-        let first = ring.frames.front().map(|frame| frame.frame().log_id().index);
+        let first = ring.frames.front().map(|frame| frame.changes.frame().log_id().index);
         match first {
             Some(first) if first <= next => {
                 let from = usize::try_from(next.0 - first.0).unwrap_or(usize::MAX).min(ring.frames.len());
                 let mut bytes = 0;
-                let fits = |frame: &&Arc<FrameChanges>| {
+                let fits = |frame: &&Arc<SharedFrame>| {
                     let below_limit = bytes < max_bytes;
-                    bytes += frame.frame().frame_bytes();
+                    bytes += frame.bytes();
                     below_limit
                 };
                 let found: Vec<_> = ring.frames.range(from..).take_while(fits).cloned().collect();
@@ -149,6 +156,13 @@ impl Tip {
             }
             _ if before <= next => RingLookup::Pending,
             _ => RingLookup::Older,
+        }
+    }
+
+    /// Waits for `length`, or less if frames arrive so fast that the caller would fall behind the ring.
+    pub async fn pause(&self, length: Duration) {
+        if !length.is_zero() {
+            let _ = tokio::time::timeout(length, self.turned.notified()).await;
         }
     }
 
@@ -161,10 +175,15 @@ impl Tip {
         let next = changes.frame().log_id().index.next();
         let mut ring = self.ring.lock();
         ring.bytes += changes.frame().frame_bytes();
-        ring.frames.push_back(Arc::new(changes));
+        ring.fresh_bytes += changes.frame().frame_bytes();
+        if ring.fresh_bytes > TIP_BYTES / 3 {
+            ring.fresh_bytes = 0;
+            self.turned.notify_waiters();
+        }
+        ring.frames.push_back(SharedFrame::new(changes));
         while ring.bytes > TIP_BYTES && ring.frames.len() > 1 {
             let evicted = ring.frames.pop_front().expect("the ring is not empty");
-            ring.bytes -= evicted.frame().frame_bytes();
+            ring.bytes -= evicted.bytes();
         }
         drop(ring);
         self.reached.send_modify(|reached| reached.before = next);

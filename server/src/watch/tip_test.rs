@@ -49,3 +49,15 @@ async fn an_engine_that_closes_ends_the_tip_without_a_failure() {
     database.engine().close();
     assert_eq!(ended(&tip).await, TipEnded::Closed);
 }
+
+#[tokio::test]
+async fn a_pause_ends_before_the_ring_is_replaced() {
+    let database =
+        Database::open_with(Arc::new(SimDisk::new(1)), Path::new("/node"), EngineOptions::default()).unwrap();
+    let tip = SharedTip::default().hold(database.engine()).unwrap();
+    let mut pause = std::pin::pin!(tip.pause(LIMIT * 2));
+    database.write(|txn| txn.create_tree("t")).unwrap();
+    assert!(futures::poll!(&mut pause).is_pending());
+    database.write(|txn| txn.put("t", b"k", &vec![7; TIP_BYTES / 2])).unwrap();
+    tokio::time::timeout(LIMIT, pause).await.expect("the pause ends early");
+}

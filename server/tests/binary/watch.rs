@@ -3,12 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use calamus_client::{Client, Op, Options, Position, Txn, WatchEvent, WatchFrom, WatchOptions};
 use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    WatchNow, WatchOldest, WatchPosition, WatchRequest, WatchResponse, watch_change::Kind, watch_end,
+    WatchBatchesRequest, WatchNow, WatchOldest, WatchPosition, WatchRequest, WatchResponse, watch_change::Kind,
+    watch_end,
 };
 use rustix::process::Signal;
 use serde_json::Value;
@@ -79,7 +82,7 @@ fn a_watch_saves_its_position_before_its_first_change() {
     put(&node, "t", "k0", "before");
     let position = temp.path().join("position");
     let arguments = ["watch", "t", "--position", position.to_str().unwrap(), "--endpoints", &node.address];
-    let saved = || std::fs::read_to_string(&position).ok()?.trim().parse::<calamus_client::Position>().ok();
+    let saved = || std::fs::read_to_string(&position).ok()?.trim().parse::<Position>().ok();
     let mut first = Process::start(&arguments, &temp.path().join("log"));
     let begun = wait_for("the position where it begins", saved).txn_id;
     // A write to another tree advances the position through a heartbeat.
@@ -243,7 +246,6 @@ fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
 
 #[tokio::test]
 async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
-    use calamus_client::{Client, Options, WatchEvent, WatchOptions};
     const WRITES: u64 = 40;
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
@@ -252,4 +254,45 @@ async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
     (0..WRITES).for_each(|number| put(&node, "t", "k", &number.to_string()));
     let event = watch.next_event().await.unwrap();
     assert!(matches!(&event, WatchEvent::Began(at) if at.txn_id < WRITES), "{event:?}");
+}
+
+#[tokio::test]
+async fn batches_deliver_what_single_messages_do() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let client = Client::connect([&node.address], Options::default()).await.unwrap();
+    let mut watches = Vec::new();
+    // Txn 20 probably lies within a frame.
+    for (tree, keys_only, txn_id) in [("", false, 0), ("", false, 20), ("", true, 0), ("t", false, 0)] {
+        let after = Position::after_txn(txn_id);
+        let start = Some(Start::After(after.clone().into()));
+        let request = WatchRequest { tree: tree.into(), keys_only, start, ..WatchRequest::default() };
+        let options = WatchOptions { from: WatchFrom::After(after), keys_only, ..WatchOptions::default() };
+        let mut batched = client.watch(tree, options);
+        batched.next_event().await.unwrap();
+        watches.push((batched, open(&node, request).await.unwrap()));
+    }
+    let commit = async |ops: Vec<Op>| client.txn(ops.into_iter().fold(Txn::new(), Txn::then)).await.unwrap().txn_id;
+    let small = |n: u8| vec![Op::put("u", [n], "v"), Op::delete("u", [n]), Op::put("t", [n], vec![n; n.into()])];
+    futures::future::join_all((0..60).map(|n| commit(small(n)))).await;
+
+    let mut raw = WatchClient::connect(format!("http://{}", node.address)).await.unwrap();
+    let watch = Some(WatchRequest { start: Some(Start::Oldest(WatchOldest {})), ..WatchRequest::default() });
+    let mut raw = raw.watch_batches(WatchBatchesRequest { watch }).await.unwrap().into_inner();
+    raw.message().await.expect("it begins");
+    assert!(matches!(raw.message().await.unwrap().unwrap().content, Some(Content::List(_))));
+    drop(raw);
+
+    // Too large for a batch.
+    commit(vec![Op::put("u", "large", vec![7; 8 << 20])]).await;
+    let last = commit(vec![Op::rename_tree("u", "w"), Op::delete_range("t", ..)]).await;
+    for (mut batched, mut singles) in watches {
+        while batched.position().unwrap().txn_id < last {
+            let Event::Transaction(single) = next(&mut singles).await else { continue };
+            let txn = batched.next().await.unwrap();
+            assert_eq!((txn.txn_id, txn.wall_time_micros), (single.txn_id, single.wall_time_micros));
+            let expected = single.changes.iter().map(|change| (&single.trees[change.tree as usize], &change.kind));
+            assert!(txn.changes.iter().map(|(tree, change)| (tree, &change.kind)).eq(expected), "txn {}", txn.txn_id);
+        }
+    }
 }
