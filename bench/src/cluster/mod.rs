@@ -29,7 +29,7 @@ use rows::{ClusterRow, Goal, ROWS};
 use subject::{Subject, System};
 use summary::Summary;
 
-/// The names of the systems.
+// The names of the systems.
 const CALAMUS: &str = "calamus";
 const ETCD: &str = "etcd";
 const POSTGRES: &str = "postgres";

@@ -2,7 +2,7 @@
 //!
 //! One child process loads the entries in key order, measures with one thread and uniformly chosen keys, and exits
 //! without closing the database. A second one times the restart, up to its first read. Both run in one cgroup from their
-//! start, because the page cache is charged to whoever filled it.
+//! start, because the kernel charges a cached page to the cgroup that first uses it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

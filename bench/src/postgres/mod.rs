@@ -71,7 +71,7 @@ impl Installation {
         command
     }
 
-    /// Fills a node's directory: anew, or with a copy of `primary`.
+    /// Creates a node's database: a copy of `primary` if one is given, and an empty one otherwise.
     async fn create(&self, node: &Node, primary: Option<&Node>) -> Result<String> {
         let Some(primary) = primary else {
             let flags = ["--username=postgres", "--auth=password", "--pwfile=password"];
