@@ -1,5 +1,7 @@
 //! Appending produces the same pages as inserting, even between other operations.
 
+use std::collections::BTreeSet;
+
 use calamus_disk::ids::TxnId;
 use proptest::prelude::*;
 
@@ -41,17 +43,25 @@ struct TwinTrees {
     appended: (TestStore, TreeState, Edge),
     inserted: (TestStore, TreeState),
     appends: u32,
+    /// The highest key ever put. It may have been removed.
     last: u32,
+    keys: BTreeSet<u32>,
 }
 
 impl TwinTrees {
+    fn new() -> Self {
+        let tree = TreeState::default();
+        let (appended, inserted) = ((TestStore::new(), tree, Edge::default()), (TestStore::new(), tree));
+        Self { appended, inserted, appends: 0, last: 0, keys: BTreeSet::new() }
+    }
+
     fn put(&mut self, key: u32, value_bytes: usize) {
         let (name, value) = (key.to_be_bytes(), vec![key as u8; value_bytes]);
         let (store, tree, edge) = &mut self.appended;
         match append(store, tree, edge, &name, &value, TxnId(1)).unwrap() {
             Appended::Done(_) => self.appends += 1,
             Appended::NoRoom => {
-                assert!(key > self.last, "{key} was appended, but {} exists", self.last);
+                assert_eq!(self.keys.range(key..).next(), None, "{key} was appended, but is not the highest key");
                 assert_eq!(insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap().previous, None);
             }
             Appended::NotAtEdge => drop(insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap()),
@@ -59,6 +69,7 @@ impl TwinTrees {
         let (store, tree) = &mut self.inserted;
         insert(store, tree, &name, &value, TxnId(1)).unwrap();
         self.last = self.last.max(key);
+        self.keys.insert(key);
     }
 
     /// Clears the cached last leaf, as every change other than a put must.
@@ -68,15 +79,14 @@ impl TwinTrees {
         let gone = remove(store, tree, &key.to_be_bytes()).unwrap();
         let (store, tree) = &mut self.inserted;
         assert_eq!(remove(store, tree, &key.to_be_bytes()).unwrap(), gone);
+        self.keys.remove(&key);
     }
 }
 
 proptest! {
     #[test]
     fn appending_makes_the_same_pages(steps in prop::collection::vec(step(), 1..60)) {
-        let new = || (TestStore::new(), TreeState::default());
-        let ((store, tree), inserted) = (new(), new());
-        let mut pair = TwinTrees { appended: (store, tree, Edge::default()), inserted, appends: 0, last: 0 };
+        let mut pair = TwinTrees::new();
         for step in steps {
             match step {
                 AppendStep::Ascending { above, count, value_bytes } => {
@@ -96,10 +106,18 @@ proptest! {
 }
 
 #[test]
+fn a_removed_highest_key_can_be_put_again() {
+    let mut pair = TwinTrees::new();
+    pair.put(1, 0);
+    pair.remove(1);
+    pair.put(0, 0);
+    pair.put(1, 2029);
+    assert_eq!(pair.appended.0.changed_since(&pair.inserted.0), (0, 0));
+}
+
+#[test]
 fn keys_in_order_are_appended() {
-    let (store, tree) = (TestStore::new(), TreeState::default());
-    let mut pair =
-        TwinTrees { appended: (store, tree, Edge::default()), inserted: (TestStore::new(), tree), appends: 0, last: 0 };
+    let mut pair = TwinTrees::new();
     (1..=10_000).for_each(|key| pair.put(key, 100));
     let (store, tree, edge) = &mut pair.appended;
     assert!(pair.appends > 9_500, "{} of 10,000: all but the first of each leaf", pair.appends);
