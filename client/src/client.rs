@@ -151,10 +151,17 @@ impl Client {
     }
 
     /// Returns a clone that streams its transactions and gets even if they come one at a time. That is faster for a long
-    /// series of calls, and costs a round trip after each pause. Concurrent calls are streamed anyway.
+    /// series of calls, but calls wait up to 2 s for a stream to open. Concurrent calls are streamed anyway.
     #[must_use]
     pub fn streaming(&self) -> Client {
         Client { open_stream: OpenStream::Always, ..self.clone() }
+    }
+
+    /// Returns a clone that makes only single calls: for a proxy that limits the size of a request, or for large values
+    /// on a slow link, which delay the other answers of a stream.
+    #[must_use]
+    pub fn without_streams(&self) -> Client {
+        Client { open_stream: OpenStream::Never, ..self.clone() }
     }
 
     /// The members and leader that the client currently knows.

@@ -19,7 +19,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::retry::AttemptError;
-use crate::txn_stream::Multiplexer;
+use crate::txn_stream::{Multiplexer, StreamFailures};
 
 /// The interval and timeout of the pings that detect a hung or partitioned node. A fully loaded node still responds in
 /// time.
@@ -110,6 +110,7 @@ pub(crate) struct Pool {
     connect_timeout: Duration,
     per_node: usize,
     next: AtomicUsize,
+    stream_failures: StreamFailures,
     open: Mutex<HashMap<String, Vec<Slot>>>,
     cluster: Arc<OnceLock<MetadataValue<Ascii>>>,
 }
@@ -120,7 +121,7 @@ impl Pool {
     pub fn new(connect_timeout: Duration, per_node: usize) -> Pool {
         assert!(per_node > 0, "a node needs at least one connection");
         let (next, open, cluster) = (AtomicUsize::new(0), Mutex::default(), Arc::default());
-        Pool { connect_timeout, per_node, next, open, cluster }
+        Pool { connect_timeout, per_node, next, stream_failures: Arc::default(), open, cluster }
     }
 
     /// Names this cluster in all later requests. Only the first call has an effect.
@@ -159,7 +160,7 @@ impl Pool {
         };
         let connect = || async {
             let (channel, cluster) = (self.dial(address).await?, self.cluster.clone());
-            let (scans, multiplexer) = Default::default();
+            let (scans, multiplexer) = (Arc::default(), Multiplexer::new(self.stream_failures.clone()));
             Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, cluster })))
         };
         slot.get_or_try_init(connect).await.cloned()

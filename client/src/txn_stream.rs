@@ -8,41 +8,50 @@
 //! | was sent when the stream ends | a status without a detail, so its outcome is unknown |
 //! | was not sent, because the stream is full, ended or did not open | it is made as a single call instead |
 //!
-//! No call is sent before the node has accepted the stream. So a node of version 0.1.0, or a proxy that cannot stream,
-//! never makes an outcome unknown. An idle stream closes, which lets the node reclaim the connection.
+//! No call is sent before the node has accepted the stream. Until then calls go alone, unless the program asked for
+//! [`OpenStream::Always`]. So a node of version 0.1.0, or a proxy that cannot stream, delays nothing.
+//!
+//! A stream takes calls only for [`LIFETIME`], and then finishes them. This lets a proxy drain its connections, and the
+//! node reclaim idle ones.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use calamus_proto::STREAM_SLOTS;
+use calamus_proto::v1::operation_result::Kind;
 use calamus_proto::v1::stream_answer::Result as CallResult;
 use calamus_proto::v1::stream_call::Request as CallRequest;
 use calamus_proto::v1::{
-    GetRequest, GetResponse, StreamAnswer, StreamCall, TxnRequest, TxnResponse, TxnStreamRequest, TxnStreamResponse,
+    Entry, GetRequest, GetResponse, StreamAnswer, StreamCall, TxnRequest, TxnResponse, TxnStreamRequest,
+    TxnStreamResponse,
 };
+use futures::FutureExt;
 use futures::channel::mpsc::UnboundedSender;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, interval_at, timeout};
 use tonic::{Status, Streaming};
 
 use crate::connections::Connection;
 
-/// How long calls wait for the node to accept a stream.
-const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a connection makes single calls after a stream failed to open.
-const REOPEN_AFTER: Duration = Duration::from_secs(10);
-/// A stream closes after one to two such periods without a new call.
-const IDLE: Duration = Duration::from_millis(500);
+/// How long a node may take to accept a stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node gets single calls after its stream broke or failed to open.
+const REOPEN_AFTER: Duration = Duration::from_secs(60);
+/// How long a stream takes new calls.
+const LIFETIME: Duration = Duration::from_secs(2);
 /// A larger call (4 MiB) goes alone, so that it does not delay the others.
 const MAX_CALL_SLOTS: usize = STREAM_SLOTS / 4;
 /// A message ends at this many slots, so that the node can start on it while the next one travels.
 const MESSAGE_SLOTS: usize = 128;
 
-/// When a call opens a stream. An open stream is always used.
+/// When a call opens a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenStream {
+    Never,
     IfConcurrent,
     Always,
 }
@@ -69,7 +78,7 @@ impl Connection {
         let (reply, delivery) = oneshot::channel();
         self.multiplexer().submit(self, QueuedCall { slots: request.slots(), request, reply }, open);
         match delivery.await {
-            Ok(Delivery::Answered(result)) => Ok(result),
+            Ok(Delivery::Answered(result)) => Ok(result.map(detached)),
             Ok(Delivery::NotSent(request)) => Box::pin(self.single_call(request)).await.map(Some),
             Ok(Delivery::Lost(why)) => Err(Status::unavailable(why)),
             Err(_) => Err(Status::unavailable("the stream's runtime has shut down")),
@@ -82,6 +91,24 @@ impl Connection {
             CallRequest::Get(get) => CallResult::Get(self.kv().get(self.request(get)).await?.into_inner()),
         })
     }
+}
+
+/// Copies keys and values out of the stream's buffer. Otherwise a program that keeps one would keep the whole buffer.
+fn detached(mut result: CallResult) -> CallResult {
+    let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
+    let copy_entry = |entry: &mut Entry| [&mut entry.key, &mut entry.value].into_iter().for_each(copy);
+    let copy_result = |kind: &mut Kind| match kind {
+        Kind::Get(got) => got.entry.iter_mut().for_each(copy_entry),
+        Kind::Scan(scan) => scan.entries.iter_mut().for_each(copy_entry),
+        Kind::PutNext(next) => copy(&mut next.key),
+        _ => {}
+    };
+    match &mut result {
+        CallResult::Get(got) => got.entry.iter_mut().for_each(copy_entry),
+        CallResult::Txn(done) => done.results.iter_mut().flat_map(|result| &mut result.kind).for_each(copy_result),
+        CallResult::Error(_) => {}
+    }
+    result
 }
 
 fn status_of(result: Option<CallResult>) -> Status {
@@ -111,28 +138,45 @@ impl QueuedCall {
     }
 }
 
+/// When a stream last failed, by address. It outlives the connection, which that failure evicts.
+pub(crate) type StreamFailures = Arc<Mutex<HashMap<String, Instant>>>;
+
 /// A connection's choice between its stream and single calls.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Multiplexer {
     stream: Mutex<Option<StreamHandle>>,
     /// Cloned by each call in flight.
     calls: Arc<()>,
+    failures: StreamFailures,
 }
 
 impl Multiplexer {
+    pub fn new(failures: StreamFailures) -> Multiplexer {
+        Multiplexer { stream: Mutex::default(), calls: Arc::default(), failures }
+    }
+
     fn submit(&self, node: &Connection, call: QueuedCall, open: OpenStream) {
+        if open == OpenStream::Never || call.slots > MAX_CALL_SLOTS {
+            return call.hand_back();
+        }
         let mut stream = self.stream.lock().expect("no panic while held");
         // The count includes the field itself and this call.
         let wanted = open == OpenStream::Always || Arc::strong_count(&self.calls) > 2;
-        if wanted && stream.as_ref().is_none_or(StreamHandle::may_reopen) {
-            *stream = Some(StreamHandle::open(node));
+        if wanted && stream.as_ref().is_none_or(|stream| stream.queue.is_closed()) && !self.failed_recently(node) {
+            *stream = Some(StreamHandle::open(node, self.failures.clone()));
         }
         // Another runtime may be paused, and the stream's task with it.
-        match stream.as_ref().filter(|stream| stream.runtime == Handle::current().id() && call.slots <= MAX_CALL_SLOTS)
-        {
-            Some(stream) => stream.queue.send(call).unwrap_or_else(|closed| closed.0.hand_back()),
-            None => call.hand_back(),
+        match stream.as_ref().filter(|stream| stream.runtime == Handle::current().id()) {
+            Some(stream) if open == OpenStream::Always || stream.accepted.load(Ordering::Relaxed) => {
+                stream.queue.send(call).unwrap_or_else(|closed| closed.0.hand_back());
+            }
+            _ => call.hand_back(),
         }
+    }
+
+    fn failed_recently(&self, node: &Connection) -> bool {
+        let failures = self.failures.lock().expect("no panic while held");
+        failures.get(node.address()).is_some_and(|at| at.elapsed() < REOPEN_AFTER)
     }
 }
 
@@ -141,29 +185,34 @@ impl Multiplexer {
 struct StreamHandle {
     queue: mpsc::UnboundedSender<QueuedCall>,
     runtime: runtime::Id,
-    failed_to_open: Arc<OnceLock<Instant>>,
+    accepted: Arc<AtomicBool>,
 }
 
 impl StreamHandle {
-    fn open(node: &Connection) -> StreamHandle {
+    fn open(node: &Connection, failures: StreamFailures) -> StreamHandle {
         let (queue, calls) = mpsc::unbounded_channel();
-        let handle = StreamHandle { queue, runtime: Handle::current().id(), failed_to_open: Arc::default() };
+        let handle = StreamHandle { queue, runtime: Handle::current().id(), accepted: Arc::default() };
         let (messages, body) = futures::channel::mpsc::unbounded();
-        let (mut kv, request, failed_to_open) = (node.kv(), node.request(body), handle.failed_to_open.clone());
+        let (body, sending) = futures::stream::abortable(body);
+        let (mut kv, request) = (node.kv(), node.request(body));
+        let (address, accepted) = (node.address().to_owned(), handle.accepted.clone());
         let mut task = StreamTask { calls, messages, unanswered: HashMap::new(), taken_slots: 0, sent: 0 };
         tokio::spawn(async move {
-            let mut why = String::new();
-            match timeout(OPEN_TIMEOUT, kv.txn_stream(request)).await {
-                Ok(Ok(answers)) => why = task.run(answers.into_inner()).await.err().unwrap_or_default(),
-                _ => _ = failed_to_open.set(Instant::now()),
+            let ended = match timeout(OPEN_TIMEOUT, kv.txn_stream(request)).await {
+                Ok(Ok(answers)) => {
+                    accepted.store(true, Ordering::Relaxed);
+                    task.run(answers.into_inner()).await
+                }
+                _ => Err("the node did not accept the stream".to_owned()),
+            };
+            // The transport would otherwise still send the messages of abandoned calls.
+            sending.abort();
+            if ended.is_err() {
+                failures.lock().expect("no panic while held").insert(address, Instant::now());
             }
-            task.end(&why).await;
+            task.end(&ended.err().unwrap_or_default()).await;
         });
         handle
-    }
-
-    fn may_reopen(&self) -> bool {
-        self.queue.is_closed() && self.failed_to_open.get().is_none_or(|at| at.elapsed() > REOPEN_AFTER)
     }
 }
 
@@ -180,32 +229,34 @@ struct StreamTask {
 impl StreamTask {
     /// Runs until the queue is closed and no caller waits. Returns the cause if the stream ends earlier.
     async fn run(&mut self, mut answers: Streaming<TxnStreamResponse>) -> Result<(), String> {
-        let (mut accepting, mut sent_at_tick, mut tick) = (true, 0, std::pin::pin!(sleep(IDLE)));
+        let (mut accepting, mut ticks) = (true, interval_at(Instant::now() + LIFETIME, LIFETIME));
         while accepting || self.unanswered.values().any(|(reply, _)| !reply.is_closed()) {
             tokio::select! {
-                // Notice a broken stream before sending more calls into it.
                 biased;
-                // Keep only the text: a detail or source of the stream's status says nothing about the sent calls.
-                message = answers.message() => match message.map_err(|status| status.message().to_owned())? {
-                    Some(message) => message.answers.into_iter().for_each(|answer| self.deliver(answer)),
-                    None => return Err("the node ended the stream".to_owned()),
-                },
+                // Later ticks only check whether any caller still waits.
+                _ = ticks.tick() => self.calls.close(),
+                message = answers.message() => self.receive(message)?,
                 call = self.calls.recv(), if accepting => match call {
                     Some(first) => {
-                        // Let the other callers that are ready add their calls.
+                        // Let the other callers that are ready add their calls. The stream may break meanwhile.
                         tokio::task::yield_now().await;
+                        if let Some(Err(why)) = answers.message().now_or_never().map(|message| self.receive(message)) {
+                            first.hand_back();
+                            return Err(why);
+                        }
                         self.send_message(first);
                     }
                     None => accepting = false,
                 },
-                () = &mut tick => {
-                    if std::mem::replace(&mut sent_at_tick, self.sent) == self.sent {
-                        self.calls.close();
-                    }
-                    tick.as_mut().reset(Instant::now() + IDLE);
-                }
             }
         }
+        Ok(())
+    }
+
+    fn receive(&mut self, message: Result<Option<TxnStreamResponse>, Status>) -> Result<(), String> {
+        // Keep only the text: a detail or source of the stream's status says nothing about the sent calls.
+        let message = message.map_err(|status| status.message().to_owned())?.ok_or("the node ended the stream")?;
+        message.answers.into_iter().for_each(|answer| self.deliver(answer));
         Ok(())
     }
 
@@ -214,7 +265,7 @@ impl StreamTask {
             (Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len())), self.taken_slots + MESSAGE_SLOTS);
         for call in std::iter::once(first).chain(std::iter::from_fn(|| self.calls.try_recv().ok())) {
             // A call never waits for a slot on the node, where its timeout would not run.
-            if call.reply.is_closed() || self.taken_slots + call.slots > STREAM_SLOTS {
+            if call.reply.is_closed() || self.messages.is_closed() || self.taken_slots + call.slots > STREAM_SLOTS {
                 call.hand_back();
                 continue;
             }

@@ -22,14 +22,37 @@ async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
     let (node, client) = node_and_client(true).await;
     client.put("t", "k", "v").await.unwrap();
     assert!(messages(&node).is_empty(), "a lone call opens no stream");
-    let entries = join_all((0..20).map(|key| client.get("t", vec![key]))).await;
-    assert!(entries.into_iter().map(|entry| entry.unwrap().unwrap().key[0]).eq(0..20));
-    assert_eq!(messages(&node), [19]);
+    let gets = async || {
+        let entries = join_all((0..20).map(|key| client.get("t", vec![key]))).await;
+        let entries: Vec<_> = entries.into_iter().map(|entry| entry.unwrap().unwrap()).collect();
+        assert!(entries.iter().map(|entry| entry.key[0]).eq(0..20));
+        entries
+    };
+    gets().await;
+    assert!(messages(&node).is_empty(), "no call waits for the stream to open");
+    for _ in 0..1000 {
+        let entries = gets().await;
+        if !messages(&node).is_empty() {
+            assert!(entries.iter().all(|entry| entry.value.is_unique()), "a value keeps the stream's buffer");
+            break;
+        }
+    }
+    client.without_streams().put("t", "k", "v").await.unwrap();
+    assert_eq!(messages(&node), [20]);
+}
+
+#[tokio::test]
+async fn a_node_whose_stream_was_cut_gets_single_calls() {
+    let (node, client) = node_and_client(true).await;
+    node.answer([refuse(false, "cut", "", true)]);
+    let done = client.streaming().txn(Txn::new().put("t", "k", "v").idempotent()).await.unwrap();
+    assert_eq!((done.attempts, messages(&node)), (2, vec![1]));
 }
 
 #[tokio::test]
 async fn a_node_without_streams_gets_each_call_once() {
     let (node, client) = node_and_client(false).await;
+    let client = client.streaming();
     let done = join_all((0..20).map(|_| client.put("t", "k", "v"))).await;
     assert!(done.into_iter().all(|done| done.unwrap().attempts == 1));
     assert_eq!(node.txns(), 20);
@@ -47,6 +70,7 @@ async fn calls_beyond_the_slots_go_alone() {
         tokio::task::yield_now().await;
     }
     assert_eq!(reading().await.unwrap().attempts, 1);
+    assert!(!messages(&node).is_empty(), "the other calls were streamed");
 }
 
 #[tokio::test]

@@ -207,9 +207,16 @@ mod tests {
     async fn a_round_turns_to_the_spare_voter_when_the_previous_quorum_is_silent() {
         let (peers, limit) = (Arc::new(OnePeer(watch::Sender::new(2))), Duration::from_secs(60));
         let (rounds, voters) = (Arc::new(Rounds::new(1, peers.clone(), limit)), [BTreeSet::from([1, 2, 3])]);
-        for (responding, spare) in [(2, 3), (3, 2), (2, 3)] {
+        for (responding, spare, probed_at_first) in [(2, 3, 2), (3, 2, 1), (2, 3, 1)] {
             peers.0.send_replace(responding);
             let round = rounds.confirm(RaftVote::new_committed(1, 1), &voters, Instant::now() + limit);
+            let mut round = std::pin::pin!(round);
+            assert!(futures::poll!(&mut round).is_pending());
+            let probed = {
+                let state = rounds.state.lock();
+                state.nodes.values().filter(|peer| peer.wanted.is_some_and(|(round, _)| round.1 == state.begun)).count()
+            };
+            assert_eq!(probed, probed_at_first);
             assert_eq!(timeout(limit, round).await, Ok(Ok(())));
             assert_eq!(rounds.state.lock().spare, [spare]);
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
-use calamus_proto::v1::{Entry, GetRequest, GetResponse};
+use calamus_proto::v1::{Consistency, Entry, GetRequest, GetResponse};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 
@@ -24,6 +24,9 @@ pub async fn run(node: &Node, request: GetRequest, memory: impl Future) -> Resul
         return Ok(GetResponse { entry, read_point: Some(point) });
     }
     memory.await;
+    if consistency == Consistency::Local {
+        point = node.local_point();
+    }
     // A later snapshot includes all that the first one did, so it needs no second quorum round.
     let txn = node.engine().read();
     point.txn_id = txn.txn_id().0;

@@ -29,6 +29,9 @@ const MESSAGE_BYTES: usize = 256 << 10;
 /// How many gets of one stream may hold a large value. Their slots do not cover it, because its size is known too late.
 const LARGE_VALUES: usize = 8;
 
+/// The task yields after this many answers, because heartbeats share its thread.
+const YIELD_EVERY: usize = 128;
+
 /// Starts the task that serves a stream, and returns its answers.
 pub fn start(node: Node, requests: Streaming<TxnStreamRequest>) -> BoxStream<TxnStreamResponse> {
     let (responses, stream) = mpsc::channel(1);
@@ -61,13 +64,18 @@ async fn serve(
         {
             let slots = call.request.as_ref().map_or(1, stream_call::Request::slots);
             taken_slots += slots;
-            // The slots bound this task's work. tokio's own budget would cut a batch of answers into small messages.
+            // tokio's own budget would cut a batch of answers into small messages.
             running.push(tokio::task::unconstrained(run(node, call, slots, &large_values)));
         }
         tokio::select! {
             // Collect all answers that are ready before sending any.
             biased;
-            Some(call) = running.next() => finished.push_back(call),
+            Some(call) = running.next() => {
+                finished.push_back(call);
+                if finished.len().is_multiple_of(YIELD_EVERY) {
+                    tokio::task::yield_now().await;
+                }
+            }
             Ok(permit) = responses.reserve(), if !finished.is_empty() => {
                 let count = next_message_length(&finished);
                 let calls = finished.drain(..count).inspect(|call| taken_slots -= call.slots);

@@ -99,7 +99,7 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
         let next = "save the documents to a file, and load that; or leave --position out";
         return Err(Failure::new("--position needs a regular file", why, next).with_exit(Exit::Usage));
     }
-    let client = &args.data.connect().await?;
+    let client = &args.data.connect().await?.streaming();
     load(client, &args, input).await
 }
 
