@@ -27,7 +27,7 @@ pub(crate) async fn promote(core: &Core, request: &PromoteRequest) -> Result<Cha
     let ids = ids_named(membership, &request.name)?;
     // During a replacement two members share the name. Pick the learner.
     let Some(id) = membership.learner_ids().find(|id| ids.contains(id)) else {
-        return Ok(ChangeProgress { done: is_settled(core), lag: 0 });
+        return Ok(ChangeProgress { done: is_settled(core, membership), lag: 0 });
     };
     aim_to_vote(core, membership, id, None).await?;
     Ok(ChangeProgress { done: false, lag: lag(core, id) })
@@ -42,11 +42,14 @@ async fn aim_to_vote(core: &Core, membership: &Membership, id: u64, replaces: Op
     change(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), FormerVoters::Leave).await
 }
 
-/// Whether the newest membership is committed and not joint.
-fn is_settled(core: &Core) -> bool {
+/// Whether `seen` is the newest membership, committed and not joint.
+///
+/// openraft publishes a new membership before its full metrics. Those alone could still show the previous membership
+/// as settled, and a change that has only begun would be reported as done.
+fn is_settled(core: &Core, seen: &Membership) -> bool {
     let metrics = core.metrics();
     let newest = &metrics.membership_config;
-    newest == &metrics.committed_membership_config && newest.membership().get_joint_config().len() == 1
+    newest == &metrics.committed_membership_config && newest.membership() == seen && seen.get_joint_config().len() == 1
 }
 
 /// How many entries a member lacks, as far as this leader knows.
@@ -75,7 +78,7 @@ pub(crate) async fn replace(core: &Core, request: &ReplaceRequest) -> Result<Cha
     let old: BTreeSet<u64> = match ids_named(membership, &request.old) {
         Ok(old) => old,
         // A retry of a replacement that has completed.
-        Err(_) if votes => return Ok(ChangeProgress { done: is_settled(core), lag: 0 }),
+        Err(_) if votes => return Ok(ChangeProgress { done: is_settled(core, membership), lag: 0 }),
         Err(error) => return Err(error),
     };
     let (Some(old_id), 1) = (old.first().copied(), old.len()) else {
