@@ -1,4 +1,4 @@
-//! Reads do not allocate: warm gets, scans, and opening and dropping a reader.
+//! Reads do not allocate: warm gets, scans, and opening and dropping a reader. Nor does each small transaction.
 
 #![allow(unsafe_code, reason = "a global allocator is unsafe to implement")]
 
@@ -105,4 +105,22 @@ fn reads_allocate_nothing() {
     nothing_is_allocated(&database, "pages in memory");
     database.engine().checkpoint().expect("works");
     nothing_is_allocated(&database, "pages in the map of the data file");
+}
+
+#[test]
+fn small_transactions_share_their_allocations() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let database = Database::open(directory.path()).expect("a new database");
+    fill(&database);
+    let count = allocations(|| {
+        let mut batch = database.engine().begin_batch().expect("memory");
+        for key in 1..500_u32 {
+            batch.begin_txn();
+            batch.create_tree("t").expect("exists");
+            batch.put("t", &key.to_be_bytes(), &[7; 100]).expect("fits");
+            batch.commit_txn();
+        }
+        batch.seal(1).expect("fits").expect("changed something");
+    });
+    assert!(count < 100, "{count} allocations for 499 transactions");
 }

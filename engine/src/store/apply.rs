@@ -31,13 +31,14 @@ use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
 use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
-use crate::store::record::{Record, RecordError};
+use crate::store::record::{Listing, Record, RecordError};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, Counters, Mark, Store, View};
 use crate::tree::alloc::Allocator;
 use crate::tree::btree::ReadError;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
+use crate::tree::raw;
 
 /// The effect of applying a frame. Exhaustive: a consensus must handle every case.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -221,7 +222,8 @@ impl Store {
         let mut applied = advanced(before, frame);
         let log_id = frame.log_id();
         let bytes = frame.payload().bytes();
-        let record = Record::decode(bytes).map_err(|source| ApplyError::Record { log_id, source })?;
+        let record =
+            Record::decode_with(bytes, Listing::Pages).map_err(|source| ApplyError::Record { log_id, source })?;
         let superblock = before.superblock;
         if !applied.is_changed_by(&record.header, superblock.timeline) {
             Counters::add(&self.counters.void_records, 1);
@@ -264,8 +266,8 @@ impl Store {
                 images.push((number, Image::Free));
             }
         }
-        let mut finish = |number: PageNumber, page: Arc<Page>, old: u64| {
-            let (expected, found) = (page.checksum(), checksum::compute(number, &page));
+        let mut finish = |number: PageNumber, page: Arc<Page>, old: u64, next: Option<&Page>| {
+            let (expected, found) = (page.checksum(), checksum::compute_before(number, &page, next));
             if expected != found {
                 return Err(ApplyError::PageDiffers { log_id, page: number, expected, found });
             }
@@ -279,16 +281,17 @@ impl Store {
         for (number, start) in &record.full {
             // Beyond the old end of the file there was nothing to replace.
             let old = if number.0 < page_count { self.checksum_at(*number, applied.txn_id)? } else { 0 };
-            finish(*number, Arc::new(image_at(bytes, *start).clone()), old)?;
+            finish(*number, raw::shared_copy(image_at(bytes, *start)), old, None)?;
         }
-        for diff in &record.diffs {
-            let base = self.page_at(diff.page, applied.txn_id)?;
-            let mut page = Arc::new((*base).clone());
-            let target = Arc::get_mut(&mut page).expect("not shared yet").bytes_mut();
-            for (offset, place) in &diff.ranges {
-                target[*offset..offset + place.len()].copy_from_slice(&bytes[place.clone()]);
-            }
-            finish(diff.page, page, base.checksum())?;
+        // Looking up a few pages in a row lets their cache misses overlap.
+        let groups =
+            record.diffs.chunks(16).inspect(|group| group.iter().for_each(|diff| self.versions.prefetch(diff.page)));
+        let mut bases = groups.flatten().map(|diff| (diff, self.page_at(diff.page, applied.txn_id))).peekable();
+        while let Some((diff, base)) = bases.next() {
+            let base = base?;
+            let mut page = raw::shared_copy(&base);
+            diff.patch(bytes, Arc::get_mut(&mut page).expect("not shared yet"));
+            finish(diff.page, page, base.checksum(), bases.peek().and_then(|(_, next)| next.as_deref().ok()))?;
         }
         if digest != record.header.digest {
             return Err(ApplyError::DigestDiffers { log_id, expected: record.header.digest, found: digest });

@@ -54,8 +54,8 @@ use calamus_disk::ids::{Digest, NEVER_REACHED, PageNumber, Timeline, TxnId};
 use calamus_disk::le::{u16_at, u32_at, u64_at, u128_at};
 
 use crate::store::AppliedState;
-use crate::tree::page::PAGE_BYTES;
 use crate::tree::page::superblock::Superblock;
+use crate::tree::page::{PAGE_BYTES, Page};
 
 /// The size of a record's fixed part, in bytes.
 pub const RECORD_HEADER_BYTES: usize = 104;
@@ -123,14 +123,17 @@ impl RecordWriter {
         self.bytes.len()
     }
 
+    #[inline]
     pub(crate) fn put(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
+    #[inline]
     pub(crate) fn put_u16(&mut self, number: usize) {
         self.put(&u16::try_from(number).expect("fits by construction").to_le_bytes());
     }
 
+    #[inline]
     pub(crate) fn put_u32(&mut self, number: usize) {
         self.put(&u32::try_from(number).expect("fits by construction").to_le_bytes());
     }
@@ -196,6 +199,28 @@ pub struct PageDiff {
     pub page: PageNumber,
     /// Each changed range, as (offset in the page, byte range in the record).
     pub ranges: Vec<(usize, std::ops::Range<usize>)>,
+    /// Where the ranges are in the record, with their headers.
+    encoded: std::ops::Range<usize>,
+}
+
+impl PageDiff {
+    /// Copies the changed bytes into `page`. `record` must be the bytes that this diff was decoded from.
+    pub(crate) fn patch(&self, record: &[u8], page: &mut Page) {
+        let mut rest = &record[self.encoded.clone()];
+        while let Some((header, body)) = rest.split_at_checked(RANGE_HEADER_BYTES) {
+            let (offset, length) = (usize::from(u16_at(header, 0)), usize::from(u16_at(header, 2)));
+            page.bytes_mut()[offset..offset + length].copy_from_slice(&body[..length]);
+            rest = &body[length..];
+        }
+    }
+}
+
+/// What decoding lists. It validates everything in either case.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listing {
+    Everything,
+    /// Neither operations nor the ranges of diffs, which cost an allocation each. Enough for [`PageDiff::patch`].
+    Pages,
 }
 
 /// A bounds-checked cursor over little-endian fields. Its errors carry the current offset.
@@ -298,6 +323,11 @@ impl Record {
 
     /// Parses and validates a record.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        Self::decode_with(bytes, Listing::Everything)
+    }
+
+    pub(crate) fn decode_with(bytes: &[u8], listing: Listing) -> Result<Self, RecordError> {
+        let details = listing == Listing::Everything;
         let mut reader = FieldReader { bytes, at: 0 };
         let header = Self::read_header(&mut reader)?;
         let (freed, full) = (reader.count(8)?, reader.count(4 + PAGE_BYTES)?);
@@ -314,14 +344,14 @@ impl Record {
         let start = reader.at;
         reader.take(full * PAGE_BYTES)?;
         let full = numbers.into_iter().enumerate().map(|(i, number)| (number, start + i * PAGE_BYTES)).collect();
-        let diffs = Self::read_diffs(&mut reader, diffs)?;
+        let diffs = Self::read_diffs(&mut reader, diffs, details)?;
         let mut trees = Vec::with_capacity(names);
         for _ in 0..names {
             trees.push(reader.string("a tree name that is not UTF-8")?);
         }
-        let mut views = Vec::with_capacity(operations);
+        let mut views = Vec::with_capacity(if details { operations } else { 0 });
         for _ in 0..operations {
-            views.push(OperationView::read(&mut reader, trees.len())?);
+            views.extend(OperationView::read(&mut reader, trees.len(), details)?);
         }
         reader.ensure_end()?;
         let record = Self { header, freed, full, diffs, trees, operations: views };
@@ -381,15 +411,15 @@ impl Record {
         Ok(())
     }
 
-    fn read_diffs(reader: &mut FieldReader<'_>, count: usize) -> Result<Vec<PageDiff>, RecordError> {
+    fn read_diffs(reader: &mut FieldReader<'_>, count: usize, details: bool) -> Result<Vec<PageDiff>, RecordError> {
         let mut diffs: Vec<PageDiff> = Vec::with_capacity(count);
         for _ in 0..count {
             let page = PageNumber(reader.u32()?);
             reader.ensure(diffs.last().is_none_or(|last| last.page < page), "diffs out of page order")?;
             let range_count = reader.u16()?;
             reader.u16()?;
-            let mut ranges = Vec::with_capacity(usize::from(range_count));
-            let mut free_from = 0;
+            let mut ranges = Vec::with_capacity(if details { range_count.into() } else { 0 });
+            let (first, mut free_from) = (reader.at, 0);
             for _ in 0..range_count {
                 let (offset, length) = (usize::from(reader.u16()?), usize::from(reader.u16()?));
                 let valid = offset >= free_from && length > 0 && offset + length <= PAGE_BYTES;
@@ -397,9 +427,9 @@ impl Record {
                 free_from = offset + length;
                 let start = reader.at;
                 reader.take(length)?;
-                ranges.push((offset, start..start + length));
+                ranges.extend(details.then_some((offset, start..start + length)));
             }
-            diffs.push(PageDiff { page, ranges });
+            diffs.push(PageDiff { page, ranges, encoded: first..reader.at });
         }
         Ok(diffs)
     }
@@ -507,7 +537,8 @@ pub(crate) fn write_operation(
 }
 
 impl OperationView {
-    fn read(reader: &mut FieldReader<'_>, trees: usize) -> Result<Self, RecordError> {
+    /// Validates an operation, and returns it if it is `wanted`.
+    fn read(reader: &mut FieldReader<'_>, trees: usize, wanted: bool) -> Result<Option<Self>, RecordError> {
         let txn = reader.u32()?;
         let kind = match reader.u8()? {
             1 => OperationKind::Put,
@@ -526,18 +557,19 @@ impl OperationView {
         let tree = reader.u16()?;
         reader.ensure(usize::from(tree) < trees, "an operation on a tree without a name")?;
         let length = usize::from(reader.u16()?);
-        let key = reader.take(length)?.to_vec();
+        let key = reader.take(length)?;
         let value = match place {
             0 => ValueAt::None,
             1 => {
                 let length = reader.u32()? as usize;
-                ValueAt::Inline(reader.take(length)?.to_vec())
+                let bytes = reader.take(length)?;
+                ValueAt::Inline(if wanted { bytes.to_vec() } else { Vec::new() })
             }
             2 => ValueAt::Span(reader.u32()?, reader.u32()?),
             3 => ValueAt::Run(reader.u32()?, reader.u32()?),
             _ => return reader.fail("an unknown value location"),
         };
-        Ok(Self { txn, kind, tree, key, value })
+        Ok(wanted.then(|| Self { txn, kind, tree, key: key.to_vec(), value }))
     }
 }
 

@@ -93,8 +93,8 @@ impl Hasher for PageHasher {
     }
 }
 
-/// Most pages have one version, which is stored inline: a large delete creates millions of them.
-type Shard = HashMap<PageNumber, SmallVec<[Version; 1]>, BuildHasherDefault<PageHasher>>;
+/// Most pages have one version, and a second while it is replaced. These are inline, which saves a cache miss.
+type Shard = HashMap<PageNumber, SmallVec<[Version; 2]>, BuildHasherDefault<PageHasher>>;
 
 /// Versions by page, ascending by txn id.
 pub struct VersionTable {
@@ -132,6 +132,14 @@ impl VersionTable {
         versions.iter().rev().find(|version| version.txn_id <= snapshot).map(|version| version.image.clone())
     }
 
+    /// Starts to load the newest version into the CPU cache. A lookup would wait for its reference count.
+    pub(crate) fn prefetch(&self, number: PageNumber) {
+        let shard = self.shard(number).read();
+        if let Some([.., Version { image: Image::Page(page), .. }]) = shard.get(&number).map(SmallVec::as_slice) {
+            crate::tree::raw::prefetch_addresses(page);
+        }
+    }
+
     /// Adds a version.
     ///
     /// # Panics
@@ -163,7 +171,9 @@ impl VersionTable {
             }
         }
         versions.truncate(kept);
-        if versions.is_empty() {
+        if kept == 1 {
+            versions.shrink_to_fit();
+        } else if kept == 0 {
             shard.remove(&number);
             self.present.remove(number);
         }

@@ -1,5 +1,7 @@
-//! The `unsafe` code of the engine: bytes viewed as a page, and prefetching.
+//! The `unsafe` code of the engine: bytes viewed as a page, vector instructions, and prefetching.
 #![allow(unsafe_code)]
+
+use std::sync::Arc;
 
 use calamus_disk::FileMap;
 use calamus_disk::ids::PageNumber;
@@ -23,6 +25,13 @@ pub fn view(bytes: &[u8; PAGE_BYTES]) -> &Page {
     unsafe { &*std::ptr::from_ref(bytes).cast::<Page>() }
 }
 
+/// Copies a page straight into a new `Arc`. `Arc::new(page.clone())` copies it twice, by way of the stack.
+pub(crate) fn shared_copy(page: &Page) -> Arc<Page> {
+    let bytes = Arc::<[u8]>::from(page.bytes().as_slice());
+    // SAFETY: the slice has the size and the alignment of a `Page`, and any bytes are a valid one.
+    unsafe { Arc::from_raw(Arc::into_raw(bytes).cast::<Page>()) }
+}
+
 /// Prefetches one cache line of a page, without waiting for it.
 ///
 /// # Panics
@@ -39,9 +48,22 @@ pub(crate) fn prefetch_line(page: &Page, line: usize) {
     std::hint::black_box(byte);
 }
 
-/// Prefetches a whole page.
-pub(crate) fn prefetch_page(page: &Page) {
-    (0..PAGE_BYTES / CACHE_LINE_BYTES).for_each(|line| prefetch_line(page, line));
+/// Prefetches a line in each memory page that a page overlaps. Their addresses are then translated in parallel, which
+/// in a virtual machine takes longer than the load itself.
+#[inline]
+pub(crate) fn prefetch_addresses(page: &Page) {
+    [0, PAGE_BYTES / 2, PAGE_BYTES - 1].into_iter().for_each(|byte| prefetch_line(page, byte / CACHE_LINE_BYTES));
+}
+
+/// The XXH3-64 of bytes 8.. of `page`, by the fastest code that the processor runs. Prefetches `next`.
+pub(super) fn hash_page(page: &Page, seed: u64, next: &Page) -> u64 {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: the processor has AVX2.
+        return unsafe { super::page::avx2::hash(page, seed, next) };
+    }
+    (0..PAGE_BYTES / CACHE_LINE_BYTES).for_each(|line| prefetch_line(next, line));
+    xxhash_rust::xxh3::xxh3_64_with_seed(&page.bytes()[8..], seed)
 }
 
 pub(crate) const CACHE_LINE_BYTES: usize = 64;

@@ -2,10 +2,10 @@
 //!
 //! # Rollback
 //!
-//! The start of a transaction and each savepoint are a [`BatchMark`], which includes a position in the undo log of the
-//! pages. A page is logged at most once between two marks, by cloning its `Arc`; the next write then copies it. A mark
-//! costs a copy of the open trees and of the allocator's summaries. Each page written after a mark costs one page copy,
-//! which counts towards the batch's memory until the transaction ends.
+//! The start of a transaction and each savepoint are a [`BatchMark`]: positions in the undo logs of the pages and of the
+//! open trees. A page is logged at most once between two marks, by cloning its `Arc`; the next write then copies it. A
+//! put that keeps the size of its cell logs only that cell. Logged pages and cells count towards the batch's memory
+//! until the transaction ends.
 //!
 //! A rollback leaves no trace: the record is byte for byte the same as if the undone operations had never run. Only the
 //! mutation counter is not restored, because it counts executed work.
@@ -19,7 +19,7 @@ use parking_lot::ArcMutexGuard;
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue, PutIndex};
 use super::pages::{BatchPages, PagesMark};
-use super::trees::{OpenTrees, TreeNames};
+use super::trees::{OpenTrees, TreeNames, TreesMark};
 use crate::journal::MAX_PAYLOAD_BYTES;
 use crate::space::Footprint;
 use crate::store::Store;
@@ -218,6 +218,7 @@ impl Batch {
         }
         let open = self.open.take().expect("a transaction is open");
         self.pages.forget_marks();
+        self.trees.forget_marks();
         self.kept.clear();
         if !open.changed {
             return None;
@@ -254,6 +255,7 @@ impl Batch {
         let open = self.open.take().expect("a transaction is open");
         self.restore(&open.begin);
         self.pages.forget_marks();
+        self.trees.forget_marks();
         self.kept.clear();
     }
 
@@ -313,7 +315,7 @@ impl Batch {
     fn mark(&mut self, changed: bool) -> BatchMark {
         BatchMark {
             pages: self.pages.mark(),
-            trees: self.trees.clone(),
+            trees: self.trees.mark(),
             operations: self.operations.len(),
             kept: self.kept.len(),
             names: self.names.len(),
@@ -324,7 +326,7 @@ impl Batch {
 
     fn restore(&mut self, mark: &BatchMark) {
         self.pages.roll_back_to(&mark.pages);
-        self.trees = mark.trees.clone();
+        self.trees.roll_back_to(&mark.trees);
         self.puts.truncate(&self.operations, mark.operations);
         self.operations.truncate(mark.operations);
         // The values that were saved after the mark are in the tree again.
@@ -350,7 +352,7 @@ pub struct Savepoint(u64);
 /// A state of the batch that a rollback can restore.
 pub(super) struct BatchMark {
     pages: PagesMark,
-    trees: OpenTrees,
+    trees: TreesMark,
     operations: usize,
     /// The length of `Batch::kept`.
     kept: usize,

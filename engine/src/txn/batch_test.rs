@@ -99,13 +99,17 @@ fn the_undo_log_counts_towards_memory() {
     let engine = engine_with_leaves(200);
     let mut batch = engine.begin_batch().expect("memory");
     batch.limit_record(512 << 10);
-    let touch = |batch: &mut Batch, value: u8| {
+    let touch = |batch: &mut Batch, value: &[u8]| {
         batch.begin_txn();
-        (0..200).try_for_each(|number| batch.put("t", &small_key(number), &[value; 8]).map(drop))
+        (0..200).try_for_each(|number| batch.put("t", &small_key(number), value).map(drop))
     };
-    touch(&mut batch, 1).expect("200 pages are 1.6 MiB of 2 MiB");
+    touch(&mut batch, &[1; 8]).expect("200 pages are 1.6 MiB of 2 MiB");
     batch.commit_txn();
-    let error = touch(&mut batch, 2).expect_err("each page is kept as it was, and copied again");
+    let before = batch.memory_bytes();
+    touch(&mut batch, &[2; 8]).expect("for values of the same length, only the cells are kept");
+    assert!((200 * 8..200 * 100).contains(&(batch.memory_bytes() - before)));
+    batch.rollback_txn();
+    let error = touch(&mut batch, &[3; 9]).expect_err("each page is kept as it was, and copied again");
     assert!(matches!(error, BatchError::TooManyPages(_)), "{error}");
     batch.rollback_txn();
     assert_eq!(

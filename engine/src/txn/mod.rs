@@ -8,9 +8,11 @@
 //! | `trees` | the tree of trees, and the trees that a batch has opened |
 //! | `operations` | the operations that the record will list |
 //! | `seal` | turning a batch into a record and staged page versions |
+//! | `diff` | finding the bytes of a page that changed |
 //! | `read` | snapshots, and all read operations |
 
 mod batch;
+mod diff;
 mod error;
 mod in_place;
 mod operations;

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use hashbrown::HashTable;
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::store::record::OperationKind;
@@ -24,7 +25,7 @@ pub(super) struct Pending {
     pub(super) kind: OperationKind,
     /// An index into the batch's name table.
     pub(super) tree: u16,
-    pub(super) key: Vec<u8>,
+    pub(super) key: SmallVec<[u8; 32]>,
     pub(super) value: PendingValue,
 }
 
@@ -69,13 +70,13 @@ impl PutIndex {
         let operation = &operations[place];
         self.places.insert_unique(hash_of(operation), place, |place| hash_of(&operations[*place]));
         if let Some(ordered) = &mut self.ordered {
-            let before = ordered.insert((operation.tree, operation.key.clone()), place);
+            let before = ordered.insert((operation.tree, operation.key.to_vec()), place);
             assert!(before.is_none(), "two operations share a value");
         }
     }
 
     fn remove(&mut self, operations: &[Pending], tree: u16, key: &[u8]) -> Option<usize> {
-        let of_key = |place: &usize| operations[*place].tree == tree && operations[*place].key == key;
+        let of_key = |place: &usize| operations[*place].tree == tree && *operations[*place].key == *key;
         let (place, _) = self.places.find_entry(hash(tree, key), of_key).ok()?.remove();
         if let Some(ordered) = &mut self.ordered {
             ordered.remove(&(tree, key.to_vec()));
@@ -119,7 +120,7 @@ impl PutIndex {
             return Vec::new();
         }
         let ordered = self.ordered.get_or_insert_with(|| {
-            let key_of = |place: &usize| (operations[*place].tree, operations[*place].key.clone());
+            let key_of = |place: &usize| (operations[*place].tree, operations[*place].key.to_vec());
             self.places.iter().map(|place| (key_of(place), *place)).collect()
         });
         let from = match start {
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     fn put(tree: u16, key: &[u8]) -> Pending {
-        Pending { txn: 0, kind: OperationKind::Put, tree, key: key.to_vec(), value: PendingValue::InTree(None) }
+        Pending { txn: 0, kind: OperationKind::Put, tree, key: key.into(), value: PendingValue::InTree(None) }
     }
 
     #[test]

@@ -3,18 +3,24 @@
 //! A transaction of small operations may touch any number of pages, and each is copied in full. The memory limit is
 //! therefore checked before every copy, even in the middle of an operation. The caller rolls back a transaction that
 //! exceeds it. Freed pages are not copied, but each becomes a page version on every node, so they have their own limit.
+//!
+//! A put that keeps the size of its cell borrows only that part of the leaf. The undo log then saves only those bytes,
+//! and sealing compares only their lines. This misses no change, because the caller gets no access to the rest of the
+//! page, and every other write marks all lines. A rollback undoes parts and whole pages in reverse order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;
+use std::ops::Range;
 use std::sync::Arc;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
+use super::diff::Lines;
 use crate::store::Store;
 use crate::store::versions::PageHasher;
 use crate::tree::alloc::{self, Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy};
-use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::page::{PAGE_BYTES, Page, checksum};
 use crate::tree::raw;
 
 /// The maximum number of pages that a batch may free: 32 GiB, whose versions take a few hundred megabytes on each node.
@@ -30,14 +36,26 @@ pub(super) struct Dirty {
     pub(super) reallocated: bool,
     /// The original page, unless that is in the data file.
     base: Option<Arc<Page>>,
+    /// The lines that may differ from the original.
+    pub(super) written: Lines,
     /// The undo epoch in which the page was last saved.
     saved_in: u64,
+}
+
+impl Dirty {
+    /// Returns the whole page for writing. Copies it if the undo log shares it.
+    fn page_mut(&mut self) -> &mut Page {
+        self.written = Lines::ALL;
+        Arc::make_mut(&mut self.page)
+    }
 }
 
 /// An entry of the undo log.
 enum Undo {
     /// The previous state of a page; `None` if it was clean.
     Page(PageNumber, Option<Dirty>),
+    /// A part of a dirty page was written. Its previous bytes are at the end of `saved_parts`.
+    Part(PageNumber, Range<usize>),
     /// A run was freed: first page and count.
     Freed(PageNumber, u32),
     /// A freed page was allocated again.
@@ -56,6 +74,7 @@ pub(super) struct Copies {
     undo: Vec<Undo>,
     /// The number of page copies in `undo`.
     saved: usize,
+    saved_parts: Vec<u8>,
     /// The length of `undo` at the last mark. Earlier entries must not change.
     marked: usize,
     /// Advances with each mark and each rollback; a page is saved once per epoch. `None` without a mark, when nothing
@@ -101,14 +120,22 @@ impl Copies {
         }
     }
 
-    /// Prefetches a dirty page and its original. By the time a batch is sealed, they have left the CPU cache.
-    pub(super) fn prefetch(&self, number: PageNumber) {
-        let Some(dirty) = self.dirty.get(&number) else { return };
-        raw::prefetch_page(&dirty.page);
-        let base = dirty.base.as_deref().or_else(|| self.store.cached_page(number));
-        if let Some(base) = base.filter(|_| !dirty.fresh) {
-            raw::prefetch_page(base);
+    /// Stores the checksum in a dirty page, and returns the one that it replaces. Prefetches the dirty page `next` and
+    /// its original: by the time a batch is sealed, they have left the CPU cache.
+    pub(super) fn seal(&mut self, number: PageNumber, next: Option<PageNumber>) -> u64 {
+        let next = next.map(|number| (number, &self.dirty[&number]));
+        if let Some((number, dirty)) = next
+            && !dirty.fresh
+            && let Some(base) = dirty.base.as_deref().or_else(|| self.store.cached_page(number))
+        {
+            // The processor itself follows a longer run.
+            dirty.written.iter().take(16).for_each(|line| raw::prefetch_line(base, line));
         }
+        let new = checksum::compute_before(number, &self.dirty[&number].page, next.map(|(_, dirty)| &*dirty.page));
+        let page = Arc::make_mut(&mut self.dirty.get_mut(&number).expect("a dirty page").page);
+        let old = page.checksum();
+        page.bytes_mut()[..8].copy_from_slice(&new.to_le_bytes());
+        old
     }
 
     /// Saves the current state of a page in the undo log, once per epoch.
@@ -125,6 +152,31 @@ impl Copies {
         }
     }
 
+    /// Makes the private copy of a clean page.
+    fn copy(&mut self, number: PageNumber) -> Result<(), ReadError> {
+        self.store.versions.prefetch(number);
+        let (page, base) = match self.base(number)? {
+            PageRef::Version(base) => (raw::shared_copy(&base), Some(base)),
+            PageRef::Mapped(page) => (raw::shared_copy(page), None),
+        };
+        self.save(number);
+        let (written, saved_in) = (Lines::CHECKSUM, self.last_epoch);
+        self.dirty.insert(number, Dirty { page, fresh: false, reallocated: false, base, written, saved_in });
+        Ok(())
+    }
+
+    /// Returns a part of a dirty page for writing.
+    fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> &mut [u8] {
+        let dirty = self.dirty.get_mut(&number).expect("a dirty page");
+        dirty.written.insert(&part);
+        let bytes = &mut Arc::make_mut(&mut dirty.page).bytes_mut()[part.clone()];
+        if self.undo_epoch.is_some_and(|undo_epoch| dirty.saved_in != undo_epoch) {
+            self.saved_parts.extend_from_slice(bytes);
+            self.undo.push(Undo::Part(number, part));
+        }
+        bytes
+    }
+
     fn insert_fresh(&mut self, number: PageNumber) {
         self.save(number);
         let reallocated = self.freed.remove(number);
@@ -132,7 +184,10 @@ impl Copies {
             self.undo.push(Undo::Unfreed(number));
         }
         let page = Page::shared_zeroed();
-        self.dirty.insert(number, Dirty { page, fresh: true, reallocated, base: None, saved_in: self.last_epoch });
+        self.dirty.insert(
+            number,
+            Dirty { page, fresh: true, reallocated, base: None, written: Lines::ALL, saved_in: self.last_epoch },
+        );
     }
 
     /// Replaces a page with zeros. The old checksum stays, because sealing needs it to update the digest.
@@ -145,7 +200,8 @@ impl Copies {
         let mut page = Page::shared_zeroed();
         let bytes = Arc::get_mut(&mut page).expect("a new page is not shared").bytes_mut();
         bytes[..8].copy_from_slice(&checksum.to_le_bytes());
-        self.dirty.insert(number, Dirty { page, fresh, reallocated, base, saved_in: self.last_epoch });
+        self.dirty
+            .insert(number, Dirty { page, fresh, reallocated, base, written: Lines::ALL, saved_in: self.last_epoch });
         let dirty = self.dirty.get_mut(&number).expect("just inserted");
         Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
     }
@@ -191,6 +247,11 @@ impl Copies {
                     self.dirty.insert(number, dirty);
                 }
                 Undo::Page(number, None) => drop(self.dirty.remove(&number)),
+                Undo::Part(number, part) => {
+                    let page = &mut self.dirty.get_mut(&number).expect("a dirty page").page;
+                    let saved = self.saved_parts.drain(self.saved_parts.len() - part.len()..);
+                    Arc::make_mut(page).bytes_mut()[part].copy_from_slice(saved.as_slice());
+                }
                 Undo::Freed(first, count) => {
                     for number in first.0..first.0 + count {
                         assert!(self.freed.remove(PageNumber(number)), "page {number} was freed");
@@ -204,6 +265,7 @@ impl Copies {
 }
 
 impl PageSource for Copies {
+    #[inline]
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         match self.dirty.get(&number) {
             Some(dirty) => Ok(PageRef::Mapped(&dirty.page)),
@@ -218,18 +280,12 @@ impl BitmapPages for Copies {
     }
 
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
-        self.save(number);
-        if !self.dirty.contains_key(&number) {
-            let (page, base) = match self.base(number)? {
-                PageRef::Version(base) => (base.clone(), Some(base)),
-                PageRef::Mapped(page) => (Arc::new(page.clone()), None),
-            };
-            self.dirty
-                .insert(number, Dirty { page, fresh: false, reallocated: false, base, saved_in: self.last_epoch });
+        if self.dirty.contains_key(&number) {
+            self.save(number);
+        } else {
+            self.copy(number)?;
         }
-        let dirty = self.dirty.get_mut(&number).expect("just inserted");
-        // Copies the page if a version or the undo log shares it.
-        Ok(Arc::make_mut(&mut dirty.page))
+        Ok(self.dirty.get_mut(&number).expect("a dirty page").page_mut())
     }
 
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
@@ -249,6 +305,7 @@ impl BatchPages {
             has_freed: false,
             undo: Vec::new(),
             saved: 0,
+            saved_parts: Vec::new(),
             marked: 0,
             undo_epoch: None,
             last_epoch: 0,
@@ -263,7 +320,7 @@ impl BatchPages {
 
     /// The memory that page copies use, including those in the undo log.
     pub(super) fn memory_bytes(&self) -> usize {
-        (self.copies.dirty.len() + self.copies.saved) * PAGE_BYTES
+        (self.copies.dirty.len() + self.copies.saved) * PAGE_BYTES + self.copies.saved_parts.len()
     }
 
     /// The number of allocated pages in the file.
@@ -304,6 +361,7 @@ impl BatchPages {
     /// Keeps all changes and discards the undo log.
     pub(super) fn forget_marks(&mut self) {
         self.copies.undo.clear();
+        self.copies.saved_parts.clear();
         (self.copies.saved, self.copies.marked, self.copies.undo_epoch) = (0, 0, None);
     }
 
@@ -325,6 +383,7 @@ impl BatchPages {
 }
 
 impl PageSource for BatchPages {
+    #[inline]
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         PageSource::page(&self.copies, number)
     }
@@ -336,8 +395,23 @@ impl PageStore for BatchPages {
             self.check_memory(1)?;
             return BitmapPages::page_mut(&mut self.copies, number);
         }
-        let dirty = self.copies.dirty.get_mut(&number).expect("copied for this transaction");
-        Ok(Arc::make_mut(&mut dirty.page))
+        Ok(self.copies.dirty.get_mut(&number).expect("copied for this transaction").page_mut())
+    }
+
+    fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> Result<&mut [u8], ReadError> {
+        if self.copies.needs_copy(number) {
+            self.check_memory(1)?;
+            self.prepare_write(number)?;
+        }
+        Ok(self.copies.part_mut(number, part))
+    }
+
+    fn prepare_write(&mut self, number: PageNumber) -> Result<(), ReadError> {
+        if self.copies.dirty.contains_key(&number) {
+            return Ok(());
+        }
+        self.check_memory(1)?;
+        self.copies.copy(number)
     }
 
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {

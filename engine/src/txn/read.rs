@@ -243,6 +243,7 @@ impl ReadTxn {
 }
 
 impl PageSource for ReadTxn {
+    #[inline]
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         let page = self.store.page_at(number, self.txn_id());
         // Check after the lookup. A reader is marked as expired before its versions are evicted, so a lookup that

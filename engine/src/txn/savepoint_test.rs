@@ -19,6 +19,8 @@ const MULTI: &str = "multi";
 #[derive(Clone, Debug)]
 enum BatchOperation {
     Put(usize, u8, usize),
+    /// Fills the short values from a key on with a byte, and keeps their lengths.
+    Refill(usize, u8, u8),
     Reserve(usize, u8, usize),
     Delete(usize, u8),
     DeleteRange(usize, u8, u8),
@@ -61,6 +63,7 @@ fn operation() -> impl Strategy<Value = BatchOperation> {
     prop_oneof![
         16 => (tree(), any::<u8>(), length()).prop_map(|(tree, key, length)| BatchOperation::Put(tree, key, length)),
         3 => (tree(), any::<u8>(), length()).prop_map(|(tree, key, length)| BatchOperation::Reserve(tree, key, length)),
+        8 => (tree(), any::<u8>(), any::<u8>()).prop_map(|(tree, key, byte)| BatchOperation::Refill(tree, key, byte)),
         5 => (tree(), any::<u8>()).prop_map(|(tree, key)| BatchOperation::Delete(tree, key)),
         2 => (tree(), any::<u8>(), any::<u8>()).prop_map(|(tree, a, b)| BatchOperation::DeleteRange(tree, a.min(b), a.max(b))),
         3 => tree().prop_map(BatchOperation::Create),
@@ -99,6 +102,12 @@ fn operate(batch: &mut Batch, operation: &BatchOperation) -> Result<(), BatchErr
     match *operation {
         BatchOperation::Put(tree, key, length) if there[tree] => {
             batch.put(TREES[tree], &[key], &vec![key ^ length as u8; length]).map(drop)
+        }
+        BatchOperation::Refill(tree, first, byte) if there[tree] => {
+            (first..=u8::MAX).try_for_each(|key| match batch.get(TREES[tree], &[key])?.map(|entry| entry.value.len()) {
+                Some(length @ ..2_500) => batch.put(TREES[tree], &[key], &vec![byte; length]).map(drop),
+                _ => Ok(()),
+            })
         }
         BatchOperation::Reserve(tree, key, length) if there[tree] => {
             let mut value = batch.put_reserved(TREES[tree], &[key], length)?;

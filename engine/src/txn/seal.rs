@@ -22,27 +22,26 @@
 //!
 //! A long run stays in place if only small holes are free, and a database without writes does not shrink.
 
-use std::collections::HashMap;
-use std::hash::BuildHasherDefault;
 use std::ops::Range;
-use std::sync::Arc;
 
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
 
 use super::batch::Batch;
+use super::diff;
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue};
+use super::pages::Dirty;
 use crate::journal::Payload;
 use crate::store::record::{
     Counts, DIFF_HEADER_BYTES, RANGE_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
 };
 use crate::store::record::{OperationKind, ValueRef, write_operation};
-use crate::store::versions::{Image, PageHasher};
+use crate::store::versions::Image;
 use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
 use crate::tree::btree::overflow::run_pages;
 use crate::tree::btree::{self, Cursor, PageStore, SettleLimits, SettlePlace, TreeState, ValueLocation};
-use crate::tree::page::{PAGE_BYTES, Page, checksum};
+use crate::tree::page::{PAGE_BYTES, Page};
 
 /// A sealed batch, ready to be proposed.
 #[derive(Clone, Debug)]
@@ -60,10 +59,12 @@ pub struct Staged {
     pub builds_on: TxnId,
 }
 
-/// Which pages go into the record, and how.
+/// Which pages go into the record, and how. Pages ascend.
 struct RecordPlan {
     full: Vec<PageNumber>,
-    diffs: Vec<(PageNumber, Vec<Range<usize>>)>,
+    /// Each page, with its share of `ranges`.
+    diffs: Vec<(PageNumber, Range<usize>)>,
+    ranges: Vec<Range<usize>>,
     freed: Vec<(PageNumber, u32)>,
     digest: Digest,
 }
@@ -71,34 +72,42 @@ struct RecordPlan {
 impl RecordPlan {
     /// The size of the record without its names and operations.
     fn bytes(&self) -> usize {
-        let ranges = self.diffs.iter().flat_map(|(_, ranges)| ranges);
         RECORD_HEADER_BYTES
             + self.freed.len() * 8
             + self.full.len() * (4 + PAGE_BYTES)
             + self.diffs.len() * DIFF_HEADER_BYTES
-            + ranges.map(|range| RANGE_HEADER_BYTES + range.len()).sum::<usize>()
+            + self.ranges.iter().map(|range| RANGE_HEADER_BYTES + range.len()).sum::<usize>()
     }
 }
 
-type PageMap<T> = HashMap<PageNumber, T, BuildHasherDefault<PageHasher>>;
-
-/// The offsets of page images and diff ranges in the record.
-#[derive(Default)]
-struct RecordOffsets {
-    images: PageMap<usize>,
-    ranges: PageMap<Vec<(Range<usize>, usize)>>,
+/// The offsets of a plan's page images and diff ranges in the record.
+struct RecordOffsets<'p> {
+    plan: &'p RecordPlan,
+    first_image: usize,
+    ranges: Vec<usize>,
 }
 
-impl RecordOffsets {
+impl RecordOffsets<'_> {
+    fn image(&self, page: PageNumber) -> Option<usize> {
+        Some(self.first_image + self.plan.full.binary_search(&page).ok()? * PAGE_BYTES)
+    }
+
     /// The record offset of `length` bytes at `offset` of a page, if the record holds them contiguously.
     fn span(&self, page: PageNumber, offset: usize, length: usize) -> Option<usize> {
-        if let Some(start) = self.images.get(&page) {
+        if let Some(start) = self.image(page) {
             return Some(start + offset);
         }
-        let ranges = self.ranges.get(&page)?;
-        let (range, at) = ranges.iter().find(|(range, _)| range.start <= offset && offset + length <= range.end)?;
-        Some(at + (offset - range.start))
+        let RecordPlan { diffs, ranges, .. } = self.plan;
+        let (_, share) = &diffs[diffs.binary_search_by_key(&page, |(number, _)| *number).ok()?];
+        let index = share.clone().find(|index| offset + length <= ranges[*index].end)?;
+        Some(self.ranges[index] + offset.checked_sub(ranges[index].start)?)
     }
+}
+
+/// Bytes of a page that the record must contain even if they did not change, because they hold the value of a put.
+struct ValuePart {
+    page: PageNumber,
+    bytes: Range<usize>,
 }
 
 /// A larger diff saves too little, so the record holds the full page instead.
@@ -136,7 +145,7 @@ impl Batch {
         self.write_superblock(wall_time_micros)?;
 
         let locations = self.locate_values()?;
-        let plan = self.plan(&locations)?;
+        let plan = self.plan(&self.value_parts(&locations))?;
         let bytes = self.write_record(&plan, locations);
         if bytes.len() > self.record_limit {
             return Err(BatchError::TooLarge { bytes: bytes.len(), limit: self.record_limit });
@@ -186,38 +195,43 @@ impl Batch {
         Ok(locations)
     }
 
-    fn plan(&mut self, locations: &[Option<ValueLocation>]) -> Result<RecordPlan, BatchError> {
-        // The record must contain every value in full, even bytes that equal the old content of the page.
-        let mut must: PageMap<Vec<Range<usize>>> = PageMap::default();
-        let mut whole: Vec<PageNumber> = Vec::new();
+    /// The parts that hold values, by page. Omits new leaves, which the record contains anyway.
+    fn value_parts(&self, locations: &[Option<ValueLocation>]) -> Vec<ValuePart> {
+        let mut parts = Vec::with_capacity(locations.len());
         for location in locations.iter().flatten() {
             match *location {
                 ValueLocation::Inline { page, offset, length } => {
-                    let start = usize::from(offset);
-                    if length > 0 {
-                        must.entry(page).or_default().push(start..start + usize::from(length));
+                    if length > 0 && !self.pages.copies.dirty[&page].fresh {
+                        parts.push(ValuePart { page, bytes: offset.into()..(offset + length).into() });
                     }
                 }
                 ValueLocation::Overflow { first, length } => {
-                    whole.extend((first.0..first.0 + run_pages(length as usize)).map(PageNumber));
+                    let run = (first.0..first.0 + run_pages(length as usize)).map(PageNumber);
+                    parts.extend(run.map(|page| ValuePart { page, bytes: 0..PAGE_BYTES }));
                 }
             }
         }
-        whole.sort_unstable();
+        parts.sort_unstable_by_key(|part| part.page);
+        parts
+    }
+
+    fn plan(&mut self, mut values: &[ValuePart]) -> Result<RecordPlan, BatchError> {
         let mut numbers: Vec<PageNumber> = self.pages.copies.dirty.keys().copied().collect();
         numbers.sort_unstable();
         let mut plan = RecordPlan {
             full: Vec::new(),
-            diffs: Vec::new(),
+            diffs: Vec::with_capacity(numbers.len()),
+            // A put changes a checksum, a version and a value.
+            ranges: Vec::with_capacity(3 * numbers.len()),
             freed: self.pages.copies.freed.runs().collect(),
             digest: self.digest,
         };
         for (place, number) in numbers.iter().copied().enumerate() {
-            if let Some(next) = numbers.get(place + 1) {
-                self.pages.copies.prefetch(*next);
-            }
-            let must = must.remove(&number).unwrap_or_default();
-            self.plan_page(&mut plan, number, must, whole.binary_search(&number).is_ok())?;
+            // Until it is sealed, a copy still has the checksum of its original.
+            let copied_from = self.pages.copies.seal(number, numbers.get(place + 1).copied());
+            let (in_page, later) = values.split_at(values.iter().take_while(|part| part.page == number).count());
+            self.plan_page(&mut plan, number, copied_from, in_page)?;
+            values = later;
         }
         for number in self.pages.copies.freed.iter() {
             let old = self.old_checksum(number)?;
@@ -227,35 +241,32 @@ impl Batch {
     }
 
     fn plan_page(
-        &mut self,
+        &self,
         plan: &mut RecordPlan,
         number: PageNumber,
-        mut must: Vec<Range<usize>>,
-        whole: bool,
+        copied_from: u64,
+        values: &[ValuePart],
     ) -> Result<(), BatchError> {
-        let dirty = self.pages.copies.dirty.get_mut(&number).expect("a dirty page");
-        // Until it is sealed, a copy still has the checksum of its original.
-        let copied_from = dirty.page.checksum();
-        checksum::seal(number, Arc::make_mut(&mut dirty.page));
-        let (fresh, reallocated, page) = (dirty.fresh, dirty.reallocated, dirty.page.clone());
+        let Dirty { fresh, reallocated, written, ref page, .. } = self.pages.copies.dirty[&number];
         let old = match (fresh, reallocated) {
             (false, _) => copied_from,
             (true, false) => 0,
             (true, true) => self.old_checksum(number)?,
         };
         plan.digest = plan.digest.replace(number, old, page.checksum());
-        if fresh || whole {
+        if fresh || values.iter().any(|part| part.bytes.len() == PAGE_BYTES) {
             plan.full.push(number);
             return Ok(());
         }
-        let ranges = set_bytes(&*self.pages.copies.base_of_dirty(number)?, &page, &mut must);
-        let size: usize = ranges.iter().map(|range| range.len() + RANGE_HEADER_BYTES).sum();
-        if ranges.is_empty() {
-            self.pages.copies.dirty.remove(&number);
-        } else if size > MAX_DIFF_BYTES {
+        let first = plan.ranges.len();
+        let must = values.iter().map(|part| part.bytes.clone());
+        diff::append_ranges(&mut plan.ranges, &*self.pages.copies.base_of_dirty(number)?, page, written, must);
+        let size: usize = plan.ranges[first..].iter().map(|range| range.len() + RANGE_HEADER_BYTES).sum();
+        if size > MAX_DIFF_BYTES {
+            plan.ranges.truncate(first);
             plan.full.push(number);
-        } else {
-            plan.diffs.push((number, ranges));
+        } else if size > 0 {
+            plan.diffs.push((number, first..plan.ranges.len()));
         }
         Ok(())
     }
@@ -270,7 +281,6 @@ impl Batch {
 
     fn write_record(&self, plan: &RecordPlan, locations: Vec<Option<ValueLocation>>) -> bytes::Bytes {
         let mut out = RecordWriter::new(plan.bytes() + self.operation_bytes);
-        let mut places = RecordOffsets::default();
         for (first, count) in &plan.freed {
             out.put_u32(first.0 as usize);
             out.put_u32(*count as usize);
@@ -278,12 +288,12 @@ impl Batch {
         for number in &plan.full {
             out.put_u32(number.0 as usize);
         }
+        let mut places = RecordOffsets { plan, first_image: out.len(), ranges: Vec::with_capacity(plan.ranges.len()) };
         for number in &plan.full {
-            places.images.insert(*number, out.len());
             out.put(self.dirty_page(*number).bytes());
         }
-        for (number, ranges) in &plan.diffs {
-            self.write_diff(&mut out, &mut places, *number, ranges);
+        for (number, share) in &plan.diffs {
+            self.write_diff(&mut out, &mut places, *number, &plan.ranges[share.clone()]);
         }
         for name in self.names.iter() {
             out.put_u16(name.len());
@@ -320,7 +330,7 @@ impl Batch {
     fn write_diff(
         &self,
         out: &mut RecordWriter,
-        places: &mut RecordOffsets,
+        places: &mut RecordOffsets<'_>,
         number: PageNumber,
         ranges: &[Range<usize>],
     ) {
@@ -329,16 +339,19 @@ impl Batch {
         out.put_u16(ranges.len());
         out.put_u16(0);
         let page = self.dirty_page(number).bytes();
-        let placed = places.ranges.entry(number).or_default();
         for range in ranges {
             out.put_u16(range.start);
             out.put_u16(range.len());
-            placed.push((range.clone(), out.len()));
+            places.ranges.push(out.len());
             out.put(&page[range.clone()]);
         }
     }
 
-    fn place_value<'v>(pending: &'v Pending, location: Option<ValueLocation>, places: &RecordOffsets) -> ValueRef<'v> {
+    fn place_value<'v>(
+        pending: &'v Pending,
+        location: Option<ValueLocation>,
+        places: &RecordOffsets<'_>,
+    ) -> ValueRef<'v> {
         let offset = |place: usize| u32::try_from(place).expect("a record is bounded");
         match (&pending.value, location) {
             (PendingValue::Inline(bytes), _) => ValueRef::Inline(bytes),
@@ -348,7 +361,7 @@ impl Batch {
                 ValueRef::Span(offset(place.expect("diffs cover the values they set")), u32::from(length))
             }
             (PendingValue::InTree(_), Some(ValueLocation::Overflow { first, length })) => {
-                ValueRef::Run(offset(places.images[&first]), length)
+                ValueRef::Run(offset(places.image(first).expect("a run has full images")), length)
             }
             _ => {
                 debug_assert!(pending.kind != OperationKind::Put);
@@ -410,10 +423,10 @@ impl Batch {
         walk.credit = (walk.credit + 1 + changed as u32 / 4).min(MAX_CREDIT);
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let mark = self.pages.mark();
-        let trees = self.trees.clone();
+        let trees = self.trees.mark();
         if let Err(error) = self.move_pages(&mut walk, PageNumber(end), LEAVES + changed, budget) {
             self.pages.roll_back_to(&mark);
-            self.trees = trees;
+            self.trees.roll_back_to(&trees);
             // The limit on freed pages applies per batch, so the next batch can continue.
             if !matches!(error, BatchError::TooManyPages(_)) {
                 tracing::warn!(%error, "compaction of the data file is disabled until the database is reopened");
@@ -463,91 +476,5 @@ impl Batch {
         let after = [name.as_bytes(), &[0]].concat();
         let found = if name.is_empty() { cursor.first()? } else { cursor.seek(&after)? };
         Ok(found.then(|| String::from_utf8_lossy(cursor.key()).into_owned()))
-    }
-}
-
-/// Changed ranges this close are merged, because each range costs a four-byte header.
-const JOIN_BYTES: usize = 8;
-
-/// The ascending, disjoint ranges that cover all differences between `old` and `new`. Each range of `must` lies within
-/// one of them.
-#[must_use]
-fn set_bytes(old: &Page, new: &Page, must: &mut Vec<Range<usize>>) -> Vec<Range<usize>> {
-    let mut ranges = differing(old.bytes(), new.bytes());
-    if must.is_empty() {
-        return ranges;
-    }
-    ranges.append(must);
-    ranges.sort_unstable_by_key(|range| range.start);
-    let mut joined: Vec<Range<usize>> = Vec::with_capacity(ranges.len());
-    for range in ranges {
-        match joined.last_mut() {
-            Some(last) if range.start <= last.end + JOIN_BYTES => last.end = last.end.max(range.end),
-            _ => joined.push(range),
-        }
-    }
-    joined
-}
-
-fn differing(old: &[u8; PAGE_BYTES], new: &[u8; PAGE_BYTES]) -> Vec<Range<usize>> {
-    const WORD: usize = 32;
-    let mut ranges: Vec<Range<usize>> = Vec::new();
-    // Chunks of a fixed size are compared in registers.
-    let ((old_words, []), (new_words, [])) = (old.as_chunks::<WORD>(), new.as_chunks::<WORD>()) else {
-        unreachable!("a page is whole words");
-    };
-    for (place, (old, new)) in old_words.iter().zip(new_words).enumerate() {
-        if old == new {
-            continue;
-        }
-        for offset in 0..WORD {
-            if old[offset] == new[offset] {
-                continue;
-            }
-            let at = place * WORD + offset;
-            match ranges.last_mut() {
-                Some(last) if at <= last.end + JOIN_BYTES => last.end = at + 1,
-                _ => ranges.push(at..at + 1),
-            }
-        }
-    }
-    ranges
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn a_diff_repairs_any_torn_page(
-            edits in prop::collection::vec((0..PAGE_BYTES, any::<u8>()), 0..200),
-            must in prop::collection::vec((0..PAGE_BYTES - 100, 1..100usize), 0..5),
-            torn in any::<u64>(),
-        ) {
-            let old = Page::zeroed();
-            let mut new = old.clone();
-            for (place, byte) in &edits {
-                new.bytes_mut()[*place] = *byte;
-            }
-            let must: Vec<_> = must.into_iter().map(|(start, length)| start..start + length).collect();
-            let ranges = set_bytes(&old, &new, &mut must.clone());
-            prop_assert!(ranges.windows(2).all(|pair| pair[0].end < pair[1].start));
-            prop_assert!(must.iter().all(|m| ranges.iter().any(|r| r.start <= m.start && m.end <= r.end)));
-            // Any mixture of old and new sectors, as a torn write leaves them.
-            let mut mixed = old.clone();
-            for sector in 0..16 {
-                if torn >> sector & 1 == 1 {
-                    let place = sector * 512..(sector + 1) * 512;
-                    mixed.bytes_mut()[place.clone()].copy_from_slice(&new.bytes()[place]);
-                }
-            }
-            for range in ranges {
-                mixed.bytes_mut()[range.clone()].copy_from_slice(&new.bytes()[range]);
-            }
-            prop_assert!(mixed == new);
-        }
     }
 }

@@ -68,24 +68,62 @@ impl TreeInfo {
 }
 
 /// The current states of the trees that a batch has opened. Sealing writes them to the tree of trees.
-#[derive(Clone)]
 pub(super) struct OpenTrees {
     pub(super) root: TreeState,
-    open: BTreeMap<Arc<str>, OpenTree>,
+    /// In the order of opening.
+    open: Vec<OpenTree>,
+    /// Positions in `open`.
+    places: BTreeMap<Arc<str>, usize>,
+    /// Positions and earlier values of the trees that were opened for writing after a mark.
+    undo: Vec<(usize, OpenTree)>,
+    /// Advances with each mark; a tree is saved once per epoch.
+    epoch: u64,
+}
+
+/// A state of the open trees that a rollback can restore.
+pub(super) struct TreesMark {
+    root: TreeState,
+    open: usize,
+    undo: usize,
 }
 
 #[derive(Clone)]
 struct OpenTree {
+    name: Arc<str>,
     /// `None` if the tree does not exist.
     state: Option<TreeState>,
     /// The state in the tree of trees.
     stored: Option<TreeState>,
     edge: Edge,
+    /// The epoch in which it was last saved.
+    saved_in: u64,
 }
 
 impl OpenTrees {
     pub(super) fn new(root: TreeState) -> Self {
-        Self { root, open: BTreeMap::new() }
+        Self { root, open: Vec::new(), places: BTreeMap::new(), undo: Vec::new(), epoch: 0 }
+    }
+
+    /// Marks the current state. A rollback to a mark invalidates all later marks.
+    pub(super) fn mark(&mut self) -> TreesMark {
+        self.epoch += 1;
+        TreesMark { root: self.root, open: self.open.len(), undo: self.undo.len() }
+    }
+
+    /// Undoes the changes since the mark. The mark stays valid, because each tree gets its earlier epoch back.
+    pub(super) fn roll_back_to(&mut self, mark: &TreesMark) {
+        self.root = mark.root;
+        for (place, saved) in self.undo.drain(mark.undo..).rev() {
+            self.open[place] = saved;
+        }
+        for tree in self.open.drain(mark.open..) {
+            self.places.remove(&tree.name);
+        }
+    }
+
+    /// Keeps all changes and discards the undo log.
+    pub(super) fn forget_marks(&mut self) {
+        self.undo.clear();
     }
 
     pub(super) fn count(&self) -> usize {
@@ -94,8 +132,8 @@ impl OpenTrees {
 
     /// The current state of a tree, for reading.
     pub(super) fn get(&self, pages: &BatchPages, name: &str) -> Result<Option<TreeState>, ReadError> {
-        match self.open.get(name) {
-            Some(open) => Ok(open.state),
+        match self.places.get(name) {
+            Some(place) => Ok(self.open[*place].state),
             None => find(pages, &self.root, name),
         }
     }
@@ -128,27 +166,38 @@ impl OpenTrees {
         Ok((require(state, name, Some(TreeKind::Plain))?, edge))
     }
 
-    fn open_at_edge(
+    /// Like [`Self::open`], with the cached last leaf, which the caller must keep valid.
+    pub(super) fn open_at_edge(
         &mut self,
         pages: &BatchPages,
         name: &str,
     ) -> Result<(&mut Option<TreeState>, &mut Edge), BatchError> {
+        let place = self.places.get(name).copied().map_or_else(|| self.load(pages, name), Ok)?;
+        let open = &mut self.open[place];
+        if open.saved_in != self.epoch {
+            self.undo.push((place, open.clone()));
+            open.saved_in = self.epoch;
+        }
+        Ok((&mut open.state, &mut open.edge))
+    }
+
+    /// Opens a tree for the first time, and returns its position.
+    fn load(&mut self, pages: &BatchPages, name: &str) -> Result<usize, BatchError> {
         if name.is_empty() || name.len() > MAX_NAME_BYTES {
             return Err(BatchError::NameLength(name.len()));
         }
-        if !self.open.contains_key(name) {
-            let stored = find(pages, &self.root, name)?;
-            self.open.insert(name.into(), OpenTree { state: stored, stored, edge: Edge::default() });
-        }
-        let open = self.open.get_mut(name).expect("just inserted");
-        Ok((&mut open.state, &mut open.edge))
+        let stored = find(pages, &self.root, name)?;
+        let (name, place) = (Arc::<str>::from(name), self.open.len());
+        self.places.insert(name.clone(), place);
+        self.open.push(OpenTree { name, state: stored, stored, edge: Edge::default(), saved_in: self.epoch });
+        Ok(place)
     }
 
     /// All trees, sorted by name. Writes nothing, so that a read-only transaction changes no page.
     pub(super) fn list(&self, pages: &BatchPages) -> Result<Vec<(String, TreeState)>, ReadError> {
         let mut found: BTreeMap<String, TreeState> = list(pages, &self.root)?.into_iter().collect();
-        for (name, open) in &self.open {
-            match open.state {
+        for OpenTree { name, state, .. } in &self.open {
+            match *state {
                 Some(state) => found.insert(name.to_string(), state),
                 None => found.remove(&**name),
             };
@@ -158,7 +207,8 @@ impl OpenTrees {
 
     /// Writes the changed states to the tree of trees.
     pub(super) fn store(&mut self, pages: &mut BatchPages, version: TxnId) -> Result<(), ReadError> {
-        for (name, open) in &mut self.open {
+        for (name, place) in &self.places {
+            let open = &mut self.open[*place];
             if open.state == open.stored {
                 continue;
             }

@@ -6,6 +6,7 @@
 use std::ops::Bound;
 
 use calamus_disk::ids::TxnId;
+use smallvec::SmallVec;
 
 use super::batch::Batch;
 use super::error::BatchError;
@@ -26,7 +27,8 @@ impl Batch {
     }
 
     fn create(&mut self, tree: &str, kind: TreeKind) -> Result<bool, BatchError> {
-        let state = self.trees.open(&self.pages, tree)?;
+        // A server calls this before every put, so the cached last leaf must survive. A missing tree has none.
+        let (state, _) = self.trees.open_at_edge(&self.pages, tree)?;
         if let Some(state) = state {
             return if state.kind == kind { Ok(false) } else { Err(BatchError::other_kind(state.kind, tree)) };
         }
@@ -400,7 +402,7 @@ impl Batch {
         let inline = if let PendingValue::Inline(bytes) = &value { bytes.len() } else { 0 };
         self.operation_bytes += 24 + tree.len() + key.len() + inline + in_tree_of_trees(kind);
         let txn = u32::try_from(self.txns()).expect("a batch is bounded in bytes");
-        self.operations.push(Pending { txn, kind, tree: named, key: key.to_vec(), value });
+        self.operations.push(Pending { txn, kind, tree: named, key: SmallVec::from_slice(key), value });
         Ok(())
     }
 

@@ -18,6 +18,8 @@
 mod alloc_test;
 mod bitmap;
 
+use std::sync::Arc;
+
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
@@ -119,7 +121,8 @@ impl Summary {
 /// Allocates and frees pages.
 #[derive(Clone, Debug)]
 pub struct Allocator {
-    groups: Vec<Summary>,
+    /// Shared, because each transaction clones the allocator and few change it.
+    groups: Arc<Vec<Summary>>,
     page_count: u32,
     searched_words: u64,
 }
@@ -131,7 +134,7 @@ impl Allocator {
     /// If the page count is not 0.
     pub fn create<P: BitmapPages + ?Sized>(pages: &mut P, page_count: &mut u32) -> Result<Self, ReadError> {
         assert!(*page_count == 0, "a new database has no pages yet");
-        let mut allocator = Self { groups: Vec::new(), page_count: 0, searched_words: 0 };
+        let mut allocator = Self { groups: Arc::default(), page_count: 0, searched_words: 0 };
         allocator.add_group(pages)?;
         *page_count = allocator.page_count;
         Ok(allocator)
@@ -149,7 +152,7 @@ impl Allocator {
             }
             groups.push(Summary::new(bitmap::count_set(&bitmap)));
         }
-        Ok(Self { groups, page_count, searched_words: 0 })
+        Ok(Self { groups: Arc::new(groups), page_count, searched_words: 0 })
     }
 
     /// Allocates `count` consecutive pages and returns the first.
@@ -185,7 +188,7 @@ impl Allocator {
         index: usize,
         count: u32,
     ) -> Result<Option<PageNumber>, ReadError> {
-        let summary = &mut self.groups[index];
+        let summary = &mut Arc::make_mut(&mut self.groups)[index];
         if summary.longest < count {
             return Ok(None);
         }
@@ -213,7 +216,7 @@ impl Allocator {
         let bitmap = pages.new_bitmap(group.bitmap_page())?;
         bitmap.set_kind(PageKind::Bitmap);
         bitmap::flip(bitmap, 0..fixed, true);
-        self.groups.push(Summary::new(fixed));
+        Arc::make_mut(&mut self.groups).push(Summary::new(fixed));
         self.page_count = end;
         Ok(())
     }
@@ -244,7 +247,7 @@ impl Allocator {
         let below = bitmap::clear_below(bitmap, start, LAST_CLASS_PAGES);
         let above = bitmap::clear_from(bitmap, start + count, LAST_CLASS_PAGES);
         self.searched_words += u64::from((below + above) / 64 + 2);
-        self.groups[group.0 as usize].note_freed(start, count, below, above);
+        Arc::make_mut(&mut self.groups)[group.0 as usize].note_freed(start, count, below, above);
         Ok(())
     }
 
@@ -259,7 +262,7 @@ impl Allocator {
     ) -> Result<u32, ReadError> {
         assert!(*page_count == self.page_count, "page count {page_count}, not {}", self.page_count);
         while self.groups.len() > 1 && self.groups.last().is_some_and(|summary| summary.allocated == 1) {
-            self.groups.pop();
+            Arc::make_mut(&mut self.groups).pop();
             self.page_count = self.groups.len() as u32 * PAGES_PER_GROUP;
         }
         let group = PageGroup::of(PageNumber(self.page_count - 1));

@@ -158,6 +158,7 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
 
     /// Moves to the next entry, and returns whether it exists.
     #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
+    #[inline]
     pub fn next(&mut self) -> Result<bool, ReadError> {
         match self.state {
             CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
@@ -207,6 +208,7 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
     /// # Panics
     /// If the cursor is not at an entry.
     #[must_use]
+    #[inline]
     pub fn value(&self) -> Value<'_> {
         self.entry.value(self.source, self.current_leaf())
     }

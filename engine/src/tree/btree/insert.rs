@@ -15,7 +15,7 @@ use super::node::{
 use super::overflow::{Holding, Owned, fill_run, reserve_run, reuse_run, run_pages};
 use super::rebalance::{Reach, rebalance, spill_to_sibling};
 use super::remove::subtract;
-use super::search::{Path, Step, checked_height, descend};
+use super::search::{Path, Step, checked_height, descend, descend_branches};
 use super::{MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, change, check_entry, damaged, read_node};
 use crate::tree::page::Page;
 
@@ -126,23 +126,21 @@ fn put_entry<S: PageStore + ?Sized>(
     version: TxnId,
 ) -> Result<Put, ReadError> {
     assert_insertable(tree, key, value.len());
-    let path = tree.root.map(|root| descend(store, root, tree, key)).transpose()?;
-    match path {
-        Some((path, true)) => {
-            // The leaf changes in any case. Copy it now, so that later reads find it among the batch's pages.
-            store.page_mut(path.leaf().page)?;
+    let mut path = tree.root.map(|root| descend_branches(store, root, tree, key)).transpose()?;
+    if let Some(path) = &mut path {
+        // Copying the leaf loads it in one sweep. Searching it first would miss the CPU cache at every step.
+        store.prepare_write(path.leaf().page)?;
+        if path.search_leaf(store, key)? {
             let (old_version, payload) = replace_payload(store, tree, path.leaf(), key, value)?;
-            replace_cell(store, tree, &path, &Cell::leaf(key, version, payload))?;
-            Ok(Put { previous: Some(old_version), place: Some(path.leaf()), at_edge: false })
-        }
-        path => {
-            let path = path.as_ref().map(|(path, _)| path);
-            let at_edge = path.map_or(Ok(true), |path| is_at_edge(store, path))?;
-            let payload = write_payload(store, tree, key, value)?;
-            put_new_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
-            Ok(Put { previous: None, place: path.map(Path::leaf), at_edge })
+            replace_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
+            return Ok(Put { previous: Some(old_version), place: Some(path.leaf()), at_edge: false });
         }
     }
+    let path = path.as_ref();
+    let at_edge = path.map_or(Ok(true), |path| is_at_edge(store, path))?;
+    let payload = write_payload(store, tree, key, value)?;
+    put_new_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
+    Ok(Put { previous: None, place: path.map(Path::leaf), at_edge })
 }
 
 /// Whether a path ends after the last entry of the tree.
@@ -177,13 +175,17 @@ pub(super) fn replace_cell<S: PageStore + ?Sized>(
 ) -> Result<(), ReadError> {
     let leaf = path.leaf();
     let slot = usize::from(leaf.slot);
-    let used_bytes = |store: &S| read_node(store, leaf.page, LEAF, |node| Ok(node.used_bytes()));
-    let used_before = used_bytes(store)?;
+    let (offset, old_bytes) =
+        read_node(store, leaf.page, LEAF, |node| Ok((node.offset(slot)?, node.cell_bytes(slot)?)))?;
+    if cell.len() == old_bytes {
+        cell.write(store.part_mut(leaf.page, offset..offset + old_bytes)?);
+        return Ok(());
+    }
     if !change(store, leaf.page, |page| node::replace(page, slot, cell))? {
         change(store, leaf.page, |page| node::remove(page, slot..slot + 1))?;
         return put_in_leaf(store, tree, path, cell, false);
     }
-    if used_bytes(store)? < used_before {
+    if cell.len() < old_bytes {
         rebalance(store, tree, path.steps(), Reach::WhileUnderfull)?;
     }
     Ok(())

@@ -135,6 +135,7 @@ pub enum PageRef<'a> {
 impl Deref for PageRef<'_> {
     type Target = Page;
 
+    #[inline]
     fn deref(&self) -> &Page {
         match self {
             Self::Mapped(page) => page,
@@ -224,6 +225,14 @@ impl Default for SplitPolicy {
 pub trait PageStore: PageSource {
     /// Returns a page for writing. The first call for a page in a batch makes a private copy.
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
+    /// Returns some bytes of a page for writing. The store need not save or compare the others.
+    fn part_mut(&mut self, number: PageNumber, part: std::ops::Range<usize>) -> Result<&mut [u8], ReadError> {
+        Ok(&mut self.page_mut(number)?.bytes_mut()[part])
+    }
+    /// Announces a write to a page, so that the store can make its copy before the caller reads the page.
+    fn prepare_write(&mut self, _number: PageNumber) -> Result<(), ReadError> {
+        Ok(())
+    }
     /// Returns a page that the caller rewrites completely. It is zeroed after the checksum; the old content is not
     /// copied.
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {

@@ -50,6 +50,7 @@ use calamus_disk::le::{self, u32_at, u64_at};
 
 use super::MAX_KEY_BYTES;
 use super::multi::payload::Values;
+use super::search::compare;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
 /// The level of a leaf.
@@ -320,7 +321,7 @@ impl<'p> Node<'p> {
         low = low.max(1);
         while low < high {
             let middle = low.midpoint(high);
-            if self.key(middle)? <= key {
+            if compare(self.key(middle)?, key).is_le() {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -335,7 +336,7 @@ impl<'p> Node<'p> {
         let (mut low, mut high) = self.same_head(key);
         while low < high {
             let middle = low.midpoint(high);
-            match self.key(middle)?.cmp(key) {
+            match compare(self.key(middle)?, key) {
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
                 std::cmp::Ordering::Equal => return Ok(Ok(middle)),
@@ -368,24 +369,16 @@ impl<'p> Node<'p> {
     #[inline]
     fn same_head(&self, key: &[u8]) -> (usize, usize) {
         let head = u32::from_be_bytes(head_of(key));
-        let first = partition(self.slots, |other| other < head);
-        (first, first + partition(&self.slots[first..], |other| other == head))
+        let head_in = |[_, _, head @ ..]: &[u8; SLOT_BYTES]| u32::from_be_bytes(*head);
+        let first = self.slots.partition_point(|slot| head_in(slot) < head);
+        // Usually at most one key has this head, or all of them.
+        let same = match &self.slots[first..] {
+            [one, two, ..] if head_in(two) != head => usize::from(head_in(one) == head),
+            rest @ [.., last] if head_in(last) == head => rest.len(),
+            rest => rest.partition_point(|slot| head_in(slot) == head),
+        };
+        (first, first + same)
     }
-}
-
-/// The number of leading slots whose head satisfies `is_before`. The search is branchless, so that its loads can
-/// overlap.
-#[inline]
-fn partition(slots: &[[u8; SLOT_BYTES]], is_before: impl Fn(u32) -> bool) -> usize {
-    let (mut first, mut size) = (0, slots.len());
-    while size > 0 {
-        let half = size / 2;
-        let [_, _, head @ ..] = slots[first + half];
-        let before = is_before(u32::from_be_bytes(head));
-        first = std::hint::select_unpredictable(before, first + half + 1, first);
-        size = std::hint::select_unpredictable(before, size - half - 1, half);
-    }
-    first
 }
 
 /// The parts of a cell that is about to be written.
@@ -460,7 +453,7 @@ impl<'c> Cell<'c> {
         PageNumber(u32_at(&self.head, CHILD_OFFSET))
     }
 
-    fn write(&self, to: &mut [u8]) {
+    pub(super) fn write(&self, to: &mut [u8]) {
         let (head, rest) = to.split_at_mut(self.head_bytes);
         let (key, tail) = rest.split_at_mut(self.key.len());
         head.copy_from_slice(&self.head[..self.head_bytes]);
@@ -473,10 +466,12 @@ fn short(value: usize) -> u16 {
     u16::try_from(value).expect("bounded by the page")
 }
 
+#[inline]
 fn set_u16(page: &mut Page, offset: usize, value: usize) {
     page.bytes_mut()[offset..offset + 2].copy_from_slice(&short(value).to_le_bytes());
 }
 
+#[inline]
 fn node(page: &Page) -> Result<Node<'_>, PageDefect> {
     Node::at_level(page, u8::from(page.kind() == Some(PageKind::Branch)))
 }

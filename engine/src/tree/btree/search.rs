@@ -1,5 +1,7 @@
 //! Finding a key.
 
+use std::cmp::Ordering;
+
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{BRANCH, CellPayload, LEAF, LeafCell, Node, PageDefect};
@@ -50,6 +52,26 @@ impl Path {
     pub(super) fn leaf(&self) -> Step {
         self.steps[self.height - 1]
     }
+
+    /// Moves the last step to `key` or its insertion point. Returns whether the key exists.
+    pub(super) fn search_leaf<S: PageSource + ?Sized>(&mut self, source: &S, key: &[u8]) -> Result<bool, ReadError> {
+        let found = read_node(source, self.leaf().page, LEAF, |node| node.find(key))?;
+        let (Ok(slot) | Err(slot)) = found;
+        self.steps[self.height - 1].slot = slot as u16;
+        Ok(found.is_ok())
+    }
+}
+
+/// Compares keys a word at a time. For short keys, calling `memcmp` costs more than the comparison.
+#[inline]
+pub(super) fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
+    while let (Some((a, left_rest)), Some((b, right_rest))) = (left.split_first_chunk(), right.split_first_chunk()) {
+        if a != b {
+            return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
+        }
+        (left, right) = (left_rest, right_rest);
+    }
+    left.iter().cmp(right)
 }
 
 /// Returns the height of a non-empty tree, or an error if a damaged state has an impossible height.
@@ -71,6 +93,19 @@ pub(super) fn descend<S: PageSource + ?Sized>(
     tree: &TreeState,
     key: &[u8],
 ) -> Result<(Path, bool), ReadError> {
+    let mut path = descend_branches(source, root, tree, key)?;
+    let found = path.search_leaf(source, key)?;
+    Ok((path, found))
+}
+
+/// Returns the path to slot 0 of the leaf for `key`, without reading that leaf.
+#[inline]
+pub(super) fn descend_branches<S: PageSource + ?Sized>(
+    source: &S,
+    root: PageNumber,
+    tree: &TreeState,
+    key: &[u8],
+) -> Result<Path, ReadError> {
     let height = checked_height(source, root, tree)?;
     let mut path = Path { steps: [Step::default(); MAX_HEIGHT], height: usize::from(height), rightmost: true };
     let mut number = root;
@@ -83,10 +118,8 @@ pub(super) fn descend<S: PageSource + ?Sized>(
         path.rightmost &= last;
         number = child;
     }
-    let found = read_node(source, number, LEAF, |node| node.find(key))?;
-    let (Ok(slot) | Err(slot)) = found;
-    path.steps[path.height - 1] = Step { page: number, slot: slot as u16 };
-    Ok((path, found.is_ok()))
+    path.steps[path.height - 1].page = number;
+    Ok(path)
 }
 
 /// Looks up `key` and calls `take` with its position, its leaf and its cell.
@@ -162,4 +195,21 @@ pub fn locate_at<S: PageSource + ?Sized>(
         Ok(cell.map(|cell| (cell.version, location_of(put.page, &cell))))
     })?;
     if found.is_some() { Ok(found) } else { locate(source, tree, key) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn keys_compare_like_slices(
+            prefix in vec(any::<u8>(), 0..20),
+            ends in [vec(0..3_u8, 0..12), vec(0..3_u8, 0..12)],
+        ) {
+            let [left, right] = ends.map(|end| [prefix.clone(), end].concat());
+            prop_assert_eq!(super::compare(&left, &right), left.cmp(&right));
+        }
+    }
 }

@@ -33,10 +33,12 @@ enum ValueBytes<'a> {
 }
 
 impl<'a> Value<'a> {
+    #[inline]
     pub(super) fn borrowed(bytes: &'a [u8]) -> Self {
         Self(ValueBytes::Borrowed(bytes))
     }
 
+    #[inline]
     pub(super) fn in_page(page: PageRef<'a>, start: usize, length: usize) -> Self {
         Self(ValueBytes::Page { page, start, length })
     }
@@ -47,6 +49,7 @@ impl<'a> Value<'a> {
 
     /// The value's length, in bytes.
     #[must_use]
+    #[inline]
     pub fn len(&self) -> usize {
         match &self.0 {
             ValueBytes::Borrowed(bytes) => bytes.len(),
@@ -62,6 +65,7 @@ impl<'a> Value<'a> {
 
     /// The value as one slice, if it is in a leaf or was loaded by [`Self::load`].
     #[must_use]
+    #[inline]
     pub fn as_slice(&self) -> Option<&[u8]> {
         match &self.0 {
             ValueBytes::Borrowed(bytes) => Some(bytes),

@@ -4,15 +4,20 @@
 //! one subtraction and one addition per changed page, whatever the size of the database.
 
 use calamus_disk::ids::PageNumber;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Page;
+use crate::tree::raw::hash_page;
 
 /// Computes the checksum of a page from its number and content.
 #[must_use]
 pub fn compute(number: PageNumber, page: &Page) -> u64 {
+    compute_before(number, page, None)
+}
+
+/// Like [`compute`], and meanwhile loads the page that the caller needs next into the CPU cache.
+pub(crate) fn compute_before(number: PageNumber, page: &Page, next: Option<&Page>) -> u64 {
     // Zero is reserved for free pages, which have no header.
-    xxh3_64_with_seed(&page.bytes()[8..], u64::from(number.0)).max(1)
+    hash_page(page, u64::from(number.0), next.unwrap_or(page)).max(1)
 }
 
 /// Stores the checksum in the page's header.

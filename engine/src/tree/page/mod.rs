@@ -13,6 +13,8 @@
 //!
 //! This module is for tools and tests, and is not [stable](crate#what-is-stable).
 
+#[cfg(target_arch = "x86_64")]
+pub(super) mod avx2;
 pub mod checksum;
 pub mod superblock;
 
@@ -66,11 +68,13 @@ impl Page {
 
     /// All bytes.
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> &[u8; PAGE_BYTES] {
         &self.0
     }
 
     /// All bytes, mutably.
+    #[inline]
     pub fn bytes_mut(&mut self) -> &mut [u8; PAGE_BYTES] {
         &mut self.0
     }

@@ -70,7 +70,7 @@ impl Superblock {
         if trees.kind != TreeKind::Plain {
             return Err("the superblock has a tree of trees of the wrong kind");
         }
-        if bytes[END_OFFSET..].iter().any(|byte| *byte != 0) {
+        if bytes[END_OFFSET..] != [0; PAGE_BYTES - END_OFFSET] {
             return Err("the superblock has bytes after its fields");
         }
         Ok(Self {

@@ -1,0 +1,135 @@
+//! Finding the bytes in which a changed page differs from its original.
+
+use std::ops::Range;
+
+use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::raw::CACHE_LINE_BYTES;
+
+/// Changed ranges this close are merged, because each range costs a four-byte header.
+const JOIN_BYTES: usize = 8;
+
+/// A set of the 64-byte lines of a page.
+#[derive(Clone, Copy)]
+pub(super) struct Lines(u128);
+
+const _: () = assert!(PAGE_BYTES / CACHE_LINE_BYTES == u128::BITS as usize);
+
+impl Lines {
+    pub(super) const ALL: Self = Self(u128::MAX);
+    /// The line that sealing writes to.
+    pub(super) const CHECKSUM: Self = Self(1);
+
+    /// Adds the lines that overlap a range of bytes.
+    pub(super) fn insert(&mut self, bytes: &Range<usize>) {
+        for line in bytes.start / CACHE_LINE_BYTES..bytes.end.div_ceil(CACHE_LINE_BYTES) {
+            self.0 |= 1 << line;
+        }
+    }
+
+    /// The lines, ascending.
+    pub(super) fn iter(mut self) -> impl Iterator<Item = usize> {
+        std::iter::from_fn(move || {
+            let line = self.0.trailing_zeros();
+            self.0 &= self.0.checked_sub(1)?;
+            Some(line as usize)
+        })
+    }
+}
+
+/// Appends the ascending, disjoint ranges that cover all differences between `old` and `new` in the `written` lines.
+/// Each range of `must` lies within one of them.
+pub(super) fn append_ranges(
+    ranges: &mut Vec<Range<usize>>,
+    old: &Page,
+    new: &Page,
+    written: Lines,
+    must: impl Iterator<Item = Range<usize>>,
+) {
+    let first = ranges.len();
+    for start in written.iter().map(|line| line * CACHE_LINE_BYTES) {
+        let changes = changed_bits(old, new, start);
+        if changes.iter().fold(0, |any, word| any | word) == 0 {
+            continue;
+        }
+        for (index, bits) in changes.iter().enumerate().filter(|(_, bits)| **bits != 0) {
+            let word = start + index * 8;
+            let range = word + bits.trailing_zeros() as usize / 8..word + 8 - bits.leading_zeros() as usize / 8;
+            if !join_last(&mut ranges[first..], &range) {
+                ranges.push(range);
+            }
+        }
+    }
+    ranges.extend(must);
+    ranges[first..].sort_unstable_by_key(|range| range.start);
+    let mut end = first;
+    for index in first..ranges.len() {
+        let range = ranges[index].clone();
+        if !join_last(&mut ranges[first..end], &range) {
+            ranges[end] = range;
+            end += 1;
+        }
+    }
+    ranges.truncate(end);
+}
+
+/// The bits that differ in the line at byte `start`, as little-endian words.
+#[inline]
+fn changed_bits(old: &Page, new: &Page, start: usize) -> [u64; CACHE_LINE_BYTES / 8] {
+    let (old, _) = old.bytes()[start..][..CACHE_LINE_BYTES].as_chunks();
+    let (new, _) = new.bytes()[start..][..CACHE_LINE_BYTES].as_chunks();
+    std::array::from_fn(|word| u64::from_le_bytes(old[word]) ^ u64::from_le_bytes(new[word]))
+}
+
+/// Extends the last range over `next`, which starts no earlier, if they are close. Returns whether it did.
+#[inline]
+fn join_last(ranges: &mut [Range<usize>], next: &Range<usize>) -> bool {
+    let Some(last) = ranges.last_mut().filter(|last| next.start <= last.end + JOIN_BYTES) else { return false };
+    last.end = last.end.max(next.end);
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_diff_repairs_any_torn_page(
+            edits in prop::collection::vec((0..PAGE_BYTES, any::<u8>()), 0..200),
+            must in prop::collection::vec((0..PAGE_BYTES - 100, 1..100usize), 0..5),
+            torn in any::<u64>(),
+        ) {
+            let old = Page::zeroed();
+            let mut new = old.clone();
+            let mut written = Lines::CHECKSUM;
+            for (place, byte) in &edits {
+                written.insert(&(*place..place + 1));
+                new.bytes_mut()[*place] = *byte;
+            }
+            let must: Vec<_> = must.into_iter().map(|(start, length)| start..start + length).collect();
+            // The ranges of an earlier page must stay as they are.
+            let mut earlier = vec![0..8, 100..PAGE_BYTES];
+            append_ranges(&mut earlier, &old, &new, written, must.iter().cloned());
+            let ranges = earlier.split_off(2);
+            prop_assert_eq!(earlier, [0..8, 100..PAGE_BYTES]);
+            let needed = |at: usize| new.bytes()[at] != 0 || must.iter().any(|range| range.contains(&at));
+            prop_assert!(ranges.iter().all(|range| needed(range.start) && needed(range.end - 1)));
+            prop_assert!(ranges.windows(2).all(|pair| pair[0].end + JOIN_BYTES < pair[1].start));
+            prop_assert!(must.iter().all(|m| ranges.iter().any(|r| r.start <= m.start && m.end <= r.end)));
+            // Any mixture of old and new sectors, as a torn write leaves them.
+            let mut mixed = old.clone();
+            for sector in 0..16 {
+                if torn >> sector & 1 == 1 {
+                    let place = sector * 512..(sector + 1) * 512;
+                    mixed.bytes_mut()[place.clone()].copy_from_slice(&new.bytes()[place]);
+                }
+            }
+            for range in ranges {
+                mixed.bytes_mut()[range.clone()].copy_from_slice(&new.bytes()[range]);
+            }
+            prop_assert!(mixed == new);
+        }
+    }
+}
