@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use memmap2::{Advice, MmapMut};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::{Errno, retry_on_intr};
@@ -346,7 +347,8 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 /// A second handle to a file, for direct writes.
 struct DirectFile {
     file: File,
-    buffer: Mutex<Vec<u8>>,
+    /// Twice [`CALL_BYTES`] of address space, which contains one aligned huge page.
+    buffer: Mutex<MmapMut>,
     refused: AtomicBool,
 }
 
@@ -387,7 +389,10 @@ fn open_direct_reader(path: &Path) -> Option<File> {
 impl DirectFile {
     fn open(path: &Path) -> Option<Self> {
         let file = open_direct(OpenOptions::new().write(true), path)?;
-        Some(Self { file, buffer: Mutex::default(), refused: AtomicBool::new(false) })
+        let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
+        // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages work too.
+        let _ = buffer.advise(Advice::HugePage);
+        Some(Self { file, buffer: Mutex::new(buffer), refused: AtomicBool::new(false) })
     }
 
     /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller must then repeat the
@@ -400,10 +405,7 @@ impl DirectFile {
         }
         let mut buffer = self.buffer.lock();
         let capacity = length.min(CALL_BYTES);
-        if buffer.len() < capacity + BLOCK {
-            buffer.resize(capacity + BLOCK, 0);
-        }
-        let start = buffer.as_ptr().align_offset(BLOCK);
+        let start = buffer.as_ptr().align_offset(CALL_BYTES);
         let bytes = &mut buffer[start..start + capacity];
         let (mut filled, mut offset) = (0, offset);
         for part in parts {

@@ -423,18 +423,17 @@ fn group_parts<'a>(block: &'a [u8; GROUP_BLOCK_BYTES], frames: &'a [Frame]) -> V
 
 /// The last `count` bytes of `parts`.
 fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
-    let mut missing = count;
-    let mut ends: Vec<&[u8]> = Vec::new();
+    let (mut bytes, mut missing) = (vec![0; count], count);
     for part in parts.iter().rev() {
         let taken = part.len().min(missing);
-        ends.push(&part[part.len() - taken..]);
+        bytes[missing - taken..missing].copy_from_slice(&part[part.len() - taken..]);
         missing -= taken;
         if missing == 0 {
             break;
         }
     }
     assert_eq!(missing, 0, "fewer than {count} bytes were written");
-    ends.into_iter().rev().flatten().copied().collect()
+    bytes
 }
 
 impl SegmentWriter {
