@@ -14,6 +14,16 @@
 //!   `c`, so its flag was cleared. No reader has set it since: `c` waited for all snapshots that saw content, and
 //!   reading zeros does not set it.
 //!
+//! # Half pages
+//!
+//! An insert into a leaf that is over half full changes only the first of its two disk blocks. The second block is not
+//! written if the page is *verified* and the file already holds those bytes. A crash then leaves what a whole write
+//! could have left too.
+//!
+//! The comparison sees the page cache, which after a failed sync may hold bytes that never reach the disk. But a failed
+//! sync stops the engine, and the next start replays every page of the unfinished checkpoint without marking it as
+//! verified. So these pages are written whole.
+//!
 //! # Read errors
 //!
 //! An unreadable page counts as damaged. The error may be temporary, and an embedded database has no peer to repair
@@ -36,10 +46,11 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
-use calamus_disk::{Disk, DiskFile, FileMap, OpenMode};
+use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::store::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
+use crate::store::eviction;
 use crate::store::page_tables::{PageBits, PageChecksums, Recheck};
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;
@@ -145,6 +156,7 @@ impl DataFile {
     pub(crate) fn read(&self, number: PageNumber) -> Result<PageRef<'_>, StorageError> {
         if let Some(map) = &self.map
             && self.verified.contains(number)
+            && eviction::seems_resident(|| map.is_resident(number))
         {
             let page = mapped_page(map, number);
             let is_sound = || self.checksums.get(number) == Some(page.checksum()) && checksum::verify(number, page);
@@ -358,13 +370,27 @@ impl DataFile {
         let mut number = first.0;
         for run in pages.chunk_by(|page, next| is_overflow(page) && is_overflow(next)) {
             for call in run.chunks(PAGES_PER_CALL) {
-                let parts: Vec<IoSlice<'_>> = call.iter().map(|page| IoSlice::new(page.bytes())).collect();
+                let parts: Vec<IoSlice<'_>> = match call {
+                    [page] => vec![IoSlice::new(self.changed_part(PageNumber(number), page))],
+                    _ => call.iter().map(|page| IoSlice::new(page.bytes())).collect(),
+                };
                 self.file.write_at(&parts, offset_of(PageNumber(number)))?;
                 number += u32::try_from(call.len()).expect("a few");
                 wrote(call.len())?;
             }
         }
         Ok(())
+    }
+
+    /// The page, or its first block if the file has the second: see "Half pages" above.
+    fn changed_part<'a>(&self, number: PageNumber, page: &'a Page) -> &'a [u8] {
+        let (first, second) = page.bytes().split_at(BLOCK_BYTES as usize);
+        let mut found = [0; PAGE_BYTES - BLOCK_BYTES as usize];
+        let is_there = self.verified.contains(number)
+            && self.map.as_ref().is_some_and(|map| map.is_resident(number))
+            && self.file.read_exact_at(&mut found, offset_of(number) + BLOCK_BYTES).is_ok()
+            && found == second;
+        if is_there { first } else { page.bytes() }
     }
 
     /// Zeroes a run of pages. Punches a hole if the run is long enough.

@@ -1,6 +1,6 @@
 use std::sync::{OnceLock, Weak};
 
-use calamus_disk::{FileInFront, RealDisk};
+use calamus_disk::{CountingDisk, FileInFront, RealDisk};
 
 use super::*;
 
@@ -90,4 +90,26 @@ fn zeroed_truncated_and_free_pages_are_not_read_through_the_map() {
     data.set_page_count(PAGES).expect("grown");
     data.read(PageNumber(95)).expect("readable");
     assert!(!data.verified.contains(PageNumber(95)));
+}
+
+#[test]
+fn the_second_block_is_skipped_only_if_it_is_verified_and_unchanged() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let path = home.path().join("data");
+    drop(file(&path));
+    let disk = CountingDisk::new(Arc::new(RealDisk::new()));
+    let data = DataFile::open(&disk, &path, OpenMode::Write, 1 << 30).expect("opens");
+    // Replay reads a page without verifying it. Its cached bytes may never have reached the disk.
+    for (number, verify, changed, bytes) in [(1, true, 4_095, 4_096), (2, true, 4_096, 8_192), (3, false, 50, 8_192)] {
+        let number = PageNumber(number);
+        if verify {
+            data.read(number).expect("readable");
+        }
+        let mut page = data.read_unverified(number).expect("readable").expect("within the file");
+        page.bytes_mut()[changed] = 7;
+        let before = disk.snapshot();
+        data.write_run(number, &[page.clone().into()], &|_| Ok(())).expect("written");
+        assert_eq!((disk.snapshot() - before).data.bytes, bytes, "page {number}");
+        assert_eq!(data.read_unverified(number).expect("readable"), Some(page));
+    }
 }

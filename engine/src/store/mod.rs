@@ -13,7 +13,7 @@
 //! | `record` | the bytes that describe one batch |
 //! | `apply` | staged batches, and applying committed frames |
 //! | `versions` | which content of a page each reader sees |
-//! | `data_file`, `page_tables`, `damage` | verified reads and writes of pages |
+//! | `data_file`, `page_tables`, `eviction`, `damage` | verified reads and writes of pages |
 //! | `new_file` | fills and verifies a data file during a restore or seeding |
 //! | `meta`, `slots` | `node.meta`, and the two-slot file that holds it |
 //! | `marks` | finds the frame that follows a txn id |
@@ -30,7 +30,7 @@
 //!
 //! | share of the limit in use | effect |
 //! | --- | --- |
-//! | 50 % | a checkpoint starts, and drops the versions that it writes |
+//! | 50 % | a checkpoint starts, and drops the versions that it writes; faster writers are slowed to its speed |
 //! | 100 % | new batches wait for a checkpoint, unless a reader blocks it |
 //! | 150 % | blocking readers expire |
 //!
@@ -46,6 +46,7 @@
 mod apply;
 pub mod damage;
 mod data_file;
+mod eviction;
 mod lanes;
 mod marks;
 pub mod meta;
