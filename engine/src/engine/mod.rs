@@ -6,7 +6,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `open`, `recovery` | create a directory; open it after a shutdown or a crash |
-//! | `write` | the write path: check free space, begin a batch, append, apply |
+//! | `write`, `memory` | the write path: check free space and memory, begin a batch, append, apply |
 //! | `log`, `tail` | save the vote; read, truncate and follow the log |
 //! | `checkpoint` | copy applied pages into the data file |
 //! | `purge` | recycle the journal before the checkpoint, unless it is pinned |
@@ -16,6 +16,7 @@
 mod background;
 pub(crate) mod checkpoint;
 mod log;
+mod memory;
 mod open;
 mod options;
 mod purge;
@@ -150,6 +151,8 @@ pub(crate) struct Core {
     pub(crate) maintenance: Mutex<()>,
     /// Whether a checkpoint is writing pages.
     checkpointing: AtomicBool,
+    /// Set while a checkpoint writes pages. No other lock is taken under it.
+    brake: Mutex<Option<checkpoint::brake::Brake>>,
     /// Whether the last checkpoint ran out of space.
     checkpoint_found_no_space: AtomicBool,
     checkpoint_observers: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,

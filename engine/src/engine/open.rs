@@ -273,6 +273,7 @@ impl Engine {
             counters,
             maintenance: Mutex::default(),
             checkpointing: AtomicBool::new(false),
+            brake: Mutex::default(),
             checkpoint_found_no_space: AtomicBool::new(false),
             seeding: AtomicBool::new(false),
             pins: Pins::default(),

@@ -38,7 +38,7 @@ pub struct EngineOptions {
     pub checkpoint_journal_bytes: u64,
     /// The memory limit for page versions, in bytes.
     ///
-    /// - At half the limit, a checkpoint starts.
+    /// - At half the limit, a checkpoint starts. Writers that would reach the limit before it ends are slowed.
     /// - At the limit, new batches wait for the checkpoint, unless a reader blocks it.
     /// - At 1.5 times the limit, the readers that block it expire.
     ///

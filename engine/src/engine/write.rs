@@ -24,9 +24,6 @@ use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
 use crate::store::{Applied, AppliedState, ApplyError, StagedState, Store};
 use crate::txn::{Batch, BatchError};
 
-/// How long a writer waits for memory.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Space kept for the consensus layer's own entries, which skip admission. Each has a few hundred bytes. A journal with
 /// small segments keeps less.
 const CONSENSUS_BYTES: u64 = 1 << 20;
@@ -42,7 +39,7 @@ impl Engine {
     /// Those of [`Self::wait_for_memory`].
     pub fn begin_batch(&self) -> Result<Batch, BatchError> {
         self.wait_for_memory()?;
-        Batch::begin(self.core.store())
+        self.begin_on(self.core.store())
     }
 
     /// Like [`Self::begin_batch`], but returns `None` instead of waiting for memory. The caller can then wait with
@@ -55,41 +52,7 @@ impl Engine {
         if !self.has_memory(&store)? {
             return Ok(None);
         }
-        Batch::begin(store).map(Some)
-    }
-
-    fn has_memory(&self, store: &Store) -> Result<bool, BatchError> {
-        if let Some(error) = self.core.failed.lock().clone() {
-            return Err(error.into());
-        }
-        store.relieve();
-        Ok(store.has_memory())
-    }
-
-    /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to begin.
-    ///
-    /// # Errors
-    /// If a checkpoint has failed, or no memory is freed in time. If a reader holds the memory, the error names it.
-    pub fn wait_for_memory(&self) -> Result<(), BatchError> {
-        let store = self.core.store();
-        let started = Instant::now();
-        loop {
-            let mut guard = store.memory_lock.lock();
-            if self.has_memory(&store)? {
-                return Ok(());
-            }
-            if !self.core.options.background || started.elapsed() >= MEMORY_TIMEOUT {
-                return Err(match store.in_the_way() {
-                    Some(reader) => BatchError::ForgottenReader {
-                        place: reader.place.to_string(),
-                        age_seconds: reader.age.as_secs(),
-                    },
-                    None => BatchError::NoMemory { bytes: store.versions.bytes() },
-                });
-            }
-            self.core.bell.ring();
-            store.memory_freed.wait_for(&mut guard, Duration::from_millis(100));
-        }
+        self.begin_on(store).map(Some)
     }
 
     /// Drops every staged batch, so that the next batch builds on the applied state. Waits for an open batch to end.

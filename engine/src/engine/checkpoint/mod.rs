@@ -27,6 +27,7 @@
 //! retry would falsely succeed. The engine stops writing to the file and rejects writers. The caller must stop the
 //! node.
 
+pub(super) mod brake;
 mod pace;
 
 #[cfg(test)]
@@ -177,10 +178,9 @@ impl Core {
 
         // Steps 3 and 4: write the pages and sync.
         let throttle = WriteThrottle::new(self, store, speed);
-        self.checkpointing.store(true, Ordering::Relaxed);
         let pause = |progress| throttle.after_write(progress);
         let pages = write_pages(store, target.txn_id, view.superblock.page_count, fail_points, &pause);
-        self.checkpointing.store(false, Ordering::Relaxed);
+        drop(throttle);
         let pages = pages.map_err(Unfinished::of_write)?;
         if fail_points.is_set("checkpoint.pages_before_target") {
             self.set_target(target).map_err(Unfinished::Failed)?;

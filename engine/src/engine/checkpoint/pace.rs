@@ -13,11 +13,13 @@
 //! [`Pacer`] makes these decisions from samples alone. [`WriteThrottle`] takes the samples and pauses.
 
 use std::cell::{Cell, RefCell};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 
 use super::PagesWritten;
+use super::brake::Brake;
 use crate::engine::Core;
 use crate::store::Store;
 
@@ -118,7 +120,8 @@ pub(crate) enum Speed {
     Spread,
 }
 
-/// Syncs and pauses between the writes of one checkpoint, so that the journal has priority on the disk.
+/// Syncs and pauses between the writes of one checkpoint, so that the journal has priority on the disk. While it
+/// lives, writers are subject to a [`Brake`].
 pub(crate) struct WriteThrottle<'a> {
     core: &'a Core,
     store: &'a Store,
@@ -138,6 +141,10 @@ impl<'a> WriteThrottle<'a> {
             version_bytes: core.options.version_bytes_limit,
         };
         throttle.pacer = (speed == Speed::Spread).then(|| RefCell::new(Pacer::new(limits, throttle.sample())));
+        core.checkpointing.store(true, Ordering::Relaxed);
+        if core.options.background {
+            *core.brake.lock() = Brake::new(store.versions.bytes(), limits.version_bytes, throttle.began);
+        }
         throttle
     }
 
@@ -162,6 +169,10 @@ impl<'a> WriteThrottle<'a> {
         }
         if progress.written - self.checked.get() >= PAGES_PER_CHECK {
             self.checked.set(progress.written);
+            if let Some(brake) = &mut *self.core.brake.lock() {
+                brake.note_progress(progress);
+            }
+            self.store.notify_memory();
             self.wait(progress);
         }
         Ok(())
@@ -180,5 +191,13 @@ impl<'a> WriteThrottle<'a> {
             None if self.store.journal.pending_bytes() > 0 => std::thread::sleep(SHORT_PAUSE),
             None => {}
         }
+    }
+}
+
+impl Drop for WriteThrottle<'_> {
+    fn drop(&mut self) {
+        self.core.checkpointing.store(false, Ordering::Relaxed);
+        *self.core.brake.lock() = None;
+        self.store.notify_memory();
     }
 }

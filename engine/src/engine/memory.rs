@@ -1,0 +1,63 @@
+//! Makes writers wait while page versions take too much memory. [`crate::store`] explains the limit.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::Engine;
+use super::checkpoint::brake::LONGEST_DELAY;
+use crate::store::Store;
+use crate::txn::{Batch, BatchError};
+
+/// How long a writer waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Engine {
+    /// Whether a batch may begin now.
+    pub(super) fn has_memory(&self, store: &Store) -> Result<bool, BatchError> {
+        if let Some(error) = self.core.failed.lock().clone() {
+            return Err(error.into());
+        }
+        store.relieve();
+        let held =
+            self.core.brake.lock().as_ref().is_some_and(|brake| brake.holds(store.versions.bytes(), Instant::now()));
+        Ok(!held && store.has_memory())
+    }
+
+    /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to begin.
+    ///
+    /// # Errors
+    /// If a checkpoint has failed, or no memory is freed in time. If a reader holds the memory, the error names it.
+    pub fn wait_for_memory(&self) -> Result<(), BatchError> {
+        let store = self.core.store();
+        let started = Instant::now();
+        loop {
+            let mut guard = store.memory_lock.lock();
+            if self.has_memory(&store)? {
+                return Ok(());
+            }
+            if !self.core.options.background || started.elapsed() >= MEMORY_TIMEOUT {
+                if store.has_memory() {
+                    // Only the brake holds this writer.
+                    return Ok(());
+                }
+                return Err(match store.in_the_way() {
+                    Some(reader) => BatchError::ForgottenReader {
+                        place: reader.place.to_string(),
+                        age_seconds: reader.age.as_secs(),
+                    },
+                    None => BatchError::NoMemory { bytes: store.versions.bytes() },
+                });
+            }
+            self.core.bell.ring();
+            store.memory_freed.wait_for(&mut guard, LONGEST_DELAY);
+        }
+    }
+
+    /// Begins a batch for which there is memory.
+    pub(super) fn begin_on(&self, store: Arc<Store>) -> Result<Batch, BatchError> {
+        if let Some(brake) = &mut *self.core.brake.lock() {
+            brake.note_batch(Instant::now());
+        }
+        Batch::begin(store)
+    }
+}
