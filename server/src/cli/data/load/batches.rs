@@ -1,9 +1,12 @@
-//! Groups the documents of the input into batches, holding one batch in memory at a time.
+//! Groups the documents of the input into batches.
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use super::document::Form;
 use super::keys::{Keys, LastSeen};
+use super::window::{self, Window};
 use crate::cli::data::input::{Diagnosis, Documents, InputError, TextOffset};
 
 /// The size limits of a batch.
@@ -24,7 +27,7 @@ impl Limits {
 }
 
 /// A key and value to write.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Document {
     pub key: Bytes,
     pub value: Bytes,
@@ -33,14 +36,21 @@ pub(super) struct Document {
     pub earlier_line: Option<u64>,
 }
 
-/// Consecutive documents of the file.
-#[derive(Debug)]
+impl Document {
+    /// The size of key and value together.
+    pub fn bytes(&self) -> u64 {
+        (self.key.len() + self.value.len()) as u64
+    }
+}
+
+/// The documents of one transaction.
+#[derive(Debug, Default)]
 pub(super) struct Batch {
     /// Counts from 0 in this run.
     pub number: u64,
     /// All batches below this number must be acknowledged before this one is sent, because they share a key with it.
     pub after: u64,
-    /// The point in the input after this batch.
+    /// This batch and the earlier ones hold all documents before this point in the input.
     pub end: TextOffset,
     pub documents: Vec<Document>,
     pub bytes: u64,
@@ -58,12 +68,24 @@ pub(super) struct Batches {
     ended: bool,
     /// An earlier run loaded the documents up to this offset. They are skipped, but their keys are recorded.
     loaded: u64,
+    /// The end of the last batch.
+    end: TextOffset,
+    /// The offset from which documents are sorted, and the memory for that in bytes.
+    sorting: Option<(u64, u64)>,
+    /// The rest of the current window, and the error that ended it.
+    sorted: VecDeque<Result<Batch, InputError>>,
 }
 
 impl Batches {
     pub fn new(documents: Documents, form: Form, limits: Limits, keys: Keys, loaded: u64) -> Batches {
         assert!(limits.documents > 0, "a batch must hold at least one document");
-        Batches { documents, form, limits, keys, number: 0, kept: None, ended: false, loaded }
+        let (end, sorting, sorted) = Default::default();
+        Batches { documents, form, limits, keys, number: 0, kept: None, ended: false, loaded, end, sorting, sorted }
+    }
+
+    /// Sets whether a large input is sorted: see [`window`].
+    pub fn sorting(self, wanted: bool) -> Batches {
+        Batches { sorting: wanted.then_some((window::UNSORTED_BYTES, window::MEMORY_BYTES)), ..self }
     }
 
     /// Whether the input had only whitespace.
@@ -86,28 +108,16 @@ impl Batches {
         let (key, value) = self.form.entry(found).map_err(invalid)?;
         Ok(Some((Document { key, value, line, earlier_line: None }, place)))
     }
+
     /// Returns the next batch, or `None` at the end. After an error, the caller must stop.
     pub fn next_batch(&mut self) -> Result<Option<Batch>, InputError> {
-        let mut batch =
-            Batch { number: self.number, after: 0, end: TextOffset::default(), documents: Vec::new(), bytes: 0 };
-        while !self.ended && batch.documents.len() < self.limits.documents {
-            // Send a partial batch when a pipe goes idle.
-            if !batch.documents.is_empty() && self.documents.is_idle() {
-                break;
-            }
-            let Some((mut document, place)) = self.document()? else {
-                self.ended = true;
-                break;
-            };
-            if place.offset <= self.loaded {
-                self.keys.note_loaded(&document.key, document.line);
-                continue;
-            }
-            let size = (document.key.len() + document.value.len()) as u64;
-            if !batch.documents.is_empty() && batch.bytes + size > self.limits.bytes as u64 {
-                self.kept = Some((document, place));
-                break;
-            }
+        let next = match self.sorting {
+            Some((from, memory)) if self.end.offset >= from => self.next_sorted(memory)?,
+            _ => self.next_in_file()?,
+        };
+        let Some(mut batch) = next else { return Ok(None) };
+        batch.number = self.number;
+        for document in &mut batch.documents {
             let here = LastSeen { line: document.line, batch: batch.number };
             if let Some(earlier) = self.keys.note(&document.key, here) {
                 document.earlier_line = Some(earlier.line);
@@ -116,11 +126,52 @@ impl Batches {
                     batch.after = batch.after.max(earlier.batch + 1);
                 }
             }
+        }
+        (self.number, self.end) = (batch.number + 1, batch.end);
+        Ok(Some(batch))
+    }
+
+    /// The next batch of the current window. Reads a new window of `memory` bytes if necessary.
+    fn next_sorted(&mut self, memory: u64) -> Result<Option<Batch>, InputError> {
+        if self.sorted.is_empty() {
+            let (mut window, mut failure) = (Window::after(self.end), None);
+            while window.memory_bytes() < memory && failure.is_none() {
+                match self.next_in_file() {
+                    Ok(Some(batch)) => window.add(batch),
+                    Ok(None) => break,
+                    Err(error) => failure = Some(error),
+                }
+            }
+            self.sorted = window.into_batches(self.limits).into_iter().map(Ok).chain(failure.map(Err)).collect();
+        }
+        self.sorted.pop_front().transpose()
+    }
+
+    /// The next consecutive documents.
+    fn next_in_file(&mut self) -> Result<Option<Batch>, InputError> {
+        let mut batch = Batch::default();
+        while !self.ended && batch.documents.len() < self.limits.documents {
+            // Send a partial batch when a pipe goes idle.
+            if !batch.documents.is_empty() && self.documents.is_idle() {
+                break;
+            }
+            let Some((document, place)) = self.document()? else {
+                self.ended = true;
+                break;
+            };
+            if place.offset <= self.loaded {
+                self.keys.note_loaded(&document.key, document.line);
+                continue;
+            }
+            let size = document.bytes();
+            if !batch.documents.is_empty() && batch.bytes + size > self.limits.bytes as u64 {
+                self.kept = Some((document, place));
+                break;
+            }
             batch.end = place;
             batch.bytes += size;
             batch.documents.push(document);
         }
-        self.number += 1;
         Ok((!batch.documents.is_empty()).then_some(batch))
     }
 }
@@ -134,14 +185,41 @@ mod tests {
     use super::*;
     use crate::cli::data::input::{InputSource, Text};
 
-    fn cut(text: &[u8], documents: usize, bytes: usize) -> Vec<Batch> {
+    fn open(text: &[u8], documents: usize, bytes: usize) -> Batches {
         let source = InputSource::new("in".to_owned(), "load");
         let text = Text::Whole(Box::new(Cursor::new(text.to_owned())));
         let documents_in = Documents::new(text, source, TextOffset::default(), 1 << 20);
         let form = Form::Documents { key: "id".to_owned() };
         let keys = Keys::new(watch::channel(0).1);
-        let mut batches = Batches::new(documents_in, form, Limits { documents, bytes }, keys, 0);
+        Batches::new(documents_in, form, Limits { documents, bytes }, keys, 0)
+    }
+
+    fn cut(text: &[u8], documents: usize, bytes: usize) -> Vec<Batch> {
+        let mut batches = open(text, documents, bytes);
         std::iter::from_fn(|| batches.next_batch().unwrap()).collect()
+    }
+
+    #[test]
+    fn sorting_keeps_the_order_of_each_key_and_loads_all_before_a_bad_batch() {
+        let text: String = (0..12_050).map(|line| format!("{{\"id\":{}}}\n", line * 7_919 % 3_001)).collect();
+        let mut batches = open(format!("{text}bad\n").as_bytes(), 100, 1 << 20);
+        batches.sorting = Some((2_000, 1 << 20));
+        let (mut lines, mut seen, mut end) = (Vec::new(), std::collections::HashMap::new(), 0);
+        while let Ok(batch) = batches.next_batch() {
+            let batch = batch.expect("the bad line is reported");
+            assert_eq!(batch.documents.len(), 100);
+            for document in batch.documents {
+                if let Some((line, number)) = seen.insert(document.key, (document.line, batch.number)) {
+                    assert!(line < document.line && (number == batch.number || number < batch.after));
+                }
+                lines.push(document.line);
+            }
+            end = batch.end.lines;
+            assert_eq!(lines.iter().filter(|line| **line <= end).count() as u64, end, "the position skips no line");
+        }
+        assert!(lines[..200].is_sorted() && !lines.is_sorted());
+        lines.sort_unstable();
+        assert_eq!((lines, end), ((1..=12_000).collect(), 12_000));
     }
 
     #[test]

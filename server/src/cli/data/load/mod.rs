@@ -15,6 +15,7 @@ mod load_test;
 mod position;
 mod send;
 mod summary;
+mod window;
 
 use std::fs::OpenOptions;
 use std::io;
@@ -59,7 +60,7 @@ pub struct LoadArgs {
     /// Documents per transaction (fewer if they are large).
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     batch: u32,
-    /// The number of concurrent transactions.
+    /// The number of concurrent transactions. With 1, documents commit in the order of the input.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: u32,
     /// Record the progress in this file. If the file exists, resume from it.
@@ -117,10 +118,12 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     let form = args.key.clone().map_or(Form::Entries, |key| Form::Documents { key });
     let (source, loaded) = (input.source.clone(), position.offset);
     let place = if loaded <= MAX_REREAD_BYTES { TextOffset::default() } else { position.place() };
+    // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client keeps the file's order.
+    let may_sort = input.file_bytes.is_some() && args.position.is_none() && args.clients > 1;
     let text = input.text(place.offset).map_err(|error| unreadable(args, &error))?;
     let documents = Documents::new(text, source.clone(), place, form.max_bytes());
     let limits = Limits::new(args.batch, args.clients);
-    let batches = |keys: Keys| Batches::new(documents, form, limits, keys, loaded);
+    let batches = |keys: Keys| Batches::new(documents, form, limits, keys, loaded).sorting(may_sort);
     let (summary, stopped) = sender.send_all(batches, position).await;
     bar.finish_and_clear();
     finish(args, &source.name, &summary, stopped)

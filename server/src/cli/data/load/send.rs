@@ -150,8 +150,8 @@ async fn keep_alive(sessions: &[Session]) -> Infallible {
 }
 
 fn failed(batch: &Batch, error: TxnError) -> LoadError {
-    let line = |document: Option<&Document>| document.map_or(0, |one| one.line);
-    LoadError::Batch { first_line: line(batch.documents.first()), last_line: line(batch.documents.last()), error }
+    let lines = || batch.documents.iter().map(|one| one.line);
+    LoadError::Batch { first_line: lines().min().unwrap_or(0), last_line: lines().max().unwrap_or(0), error }
 }
 
 /// Queues batches until the input ends or the workers stop.
@@ -287,7 +287,7 @@ impl<'a> Tracker<'a> {
         let before = self.beyond.insert(batch.number, batch.end);
         assert!(before.is_none() && batch.number >= self.next, "batch {} was acknowledged twice", batch.number);
         while let Some(place) = self.beyond.remove(&self.next) {
-            assert!(place.offset > self.position.offset, "the position only moves forward");
+            assert!(place.offset >= self.position.offset, "the position never moves back");
             self.position.move_to(place);
             self.next += 1;
         }
