@@ -41,6 +41,7 @@ use crate::process::signals::ShutdownSignals;
 use crate::process::{output, parent, restart};
 use crate::seeding::SeedPreference;
 use crate::services::admission::{self, Admission, Connections};
+use crate::services::shortcut::Shortcut;
 use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
 use crate::startup::{self, Opened, cluster_file, join, small_file};
@@ -127,6 +128,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let (stop, stopped) = oneshot::channel();
     let connections = Connections::new(files);
     let incoming = connections.clone().accept(listener(listening.socket)?);
+    let services = Admission::new(identity.cluster_id, Shortcut::new(&node, routes));
     let server = tokio::spawn(
         Server::builder()
             .tcp_nodelay(true)
@@ -136,9 +138,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
             // Detects clients that vanish without closing their connection, and frees their resources.
             .http2_keepalive_interval(Some(KEEPALIVE))
             .http2_keepalive_timeout(Some(KEEPALIVE))
-            .layer(tower::layer::layer_fn(move |routes| Admission::new(identity.cluster_id, routes)))
-            .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, async { stopped.await.unwrap_or(()) }),
+            .serve_with_incoming_shutdown(services, incoming, async { stopped.await.unwrap_or(()) }),
     );
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));

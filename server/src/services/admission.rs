@@ -46,12 +46,12 @@ use tonic::transport::server::Connected;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::status;
+use super::{kv, status};
 
 /// The path prefix of all services for clients and operators. Their calls get the cluster id check.
 const PUBLIC_SERVICES: &str = "/calamus.v1.";
 /// The services that are rejected when descriptors run out. Peers and operators must still get through.
-const DATA_SERVICES: [&str; 3] = ["/calamus.v1.Kv/", "/calamus.v1.Ranges/", "/calamus.v1.Watch/"];
+const DATA_SERVICES: [&str; 3] = [kv::PATH_PREFIX, "/calamus.v1.Ranges/", "/calamus.v1.Watch/"];
 /// The service that only nodes use. It checks the cluster id itself.
 const PEER_SERVICE: &str = "/calamus.raft.v1.Raft/";
 

@@ -1,6 +1,7 @@
 //! `calamus.v1.Kv` and `Ranges`: transactions and reads, on any node.
 
-use calamus_proto::v1::kv_server::Kv;
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::kv_server::{Kv, KvServer};
 use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
     CloseSessionRequest, CloseSessionResponse, Consistency, GetRequest, GetResponse, ListTreesRequest,
@@ -14,11 +15,20 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{get, read_pool, scan, txn_stream};
+use crate::config::faults;
 use crate::services::status::of_txn_error;
+
+pub const PATH_PREFIX: &str = "/calamus.v1.Kv/";
 
 #[derive(Clone)]
 pub struct KvService {
     pub node: Node,
+}
+
+/// The `Kv` service of `node`, unless an injected fault hides it.
+pub fn server(node: &Node) -> Option<KvServer<KvService>> {
+    let server = KvServer::new(KvService { node: node.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    (!faults::kv_is_shut()).then(|| server.max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 /// Decodes the consistency level of a request.

@@ -29,6 +29,7 @@ mod kv;
 mod read_pool;
 mod scan;
 mod seed_stream;
+pub(crate) mod shortcut;
 pub mod status;
 mod txn_stream;
 mod watch;
@@ -36,7 +37,6 @@ mod watch;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::backup_server::BackupServer;
 use calamus_proto::v1::cluster_server::ClusterServer;
-use calamus_proto::v1::kv_server::KvServer;
 use calamus_proto::v1::ranges_server::RangesServer;
 use calamus_proto::v1::watch_server::WatchServer;
 use calamus_replication::Node;
@@ -44,7 +44,6 @@ use tonic::service::Routes;
 
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
-use crate::config::faults;
 use crate::seeding::SeedPreference;
 use crate::watch::Watches;
 pub use health::Health;
@@ -65,18 +64,16 @@ pub async fn routes(
     };
     // Many tools still use only the v1alpha reflection protocol.
     let (reflection, reflection_alpha) = (described().build_v1()?, described().build_v1alpha()?);
-    let kv = kv::KvService { node: node.clone() };
-    let ranges = RangesServer::new(kv.clone());
-    let kv =
-        KvServer::new(kv).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let ranges = RangesServer::new(kv::KvService { node: node.clone() });
     let cluster = ClusterServer::new(cluster::ClusterService { node: node.clone(), wishes })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let backup = BackupServer::new(backup::BackupService::new(node.clone(), targets, runs))
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let watch = WatchServer::new(Watches::new(node.clone())).max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let routes = if faults::kv_is_shut() { Routes::default() } else { Routes::new(kv) };
-    let routes = routes
+    let routes = kv::server(node)
+        .map(Routes::new)
+        .unwrap_or_default()
         .add_service(ranges)
         .add_service(watch)
         .add_service(cluster)
