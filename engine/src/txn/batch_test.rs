@@ -118,6 +118,43 @@ fn the_undo_log_counts_towards_memory() {
     );
 }
 
+/// Runs `test` in the second transaction of a batch. The first has set key `k` of tree `t` to 100 ones.
+fn with_a_changed_leaf(test: impl FnOnce(&mut Batch)) {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let engine = create(&disk, Path::new("/node"), 1);
+    let mut batch = engine.begin_batch().expect("memory");
+    batch.begin_txn();
+    batch.create_tree("t").expect("works");
+    batch.put("t", b"k", &[1; 100]).expect("fits");
+    batch.commit_txn();
+    batch.begin_txn();
+    test(&mut batch);
+}
+
+#[test]
+fn rewriting_a_cell_keeps_the_undo_log_bounded() {
+    with_a_changed_leaf(|batch| {
+        let before = batch.memory_bytes();
+        for byte in 2..=u8::MAX {
+            batch.put("t", b"k", &[byte; 100]).expect("fits");
+        }
+        assert!(batch.memory_bytes() < before + 2 * PAGE_BYTES, "from {before} to {}", batch.memory_bytes());
+        batch.rollback_txn();
+        assert_eq!(batch.memory_bytes(), before);
+        let entry = batch.get("t", b"k").expect("readable").expect("exists");
+        assert_eq!(entry.value.to_vec().expect("inline"), [1; 100]);
+    });
+}
+
+#[test]
+fn filling_a_reserved_value_needs_no_memory() {
+    with_a_changed_leaf(|batch| {
+        let mut value = batch.put_reserved("t", b"k", 100).expect("fits");
+        value.pages.limit_memory(0);
+        assert_eq!(value.chunk().expect("the leaf is already saved").len(), 100);
+    });
+}
+
 #[test]
 fn many_pages_that_change_a_little_fit_a_record() {
     let engine = engine_with_leaves(2_500);

@@ -402,6 +402,10 @@ impl PageStore for BatchPages {
         if self.copies.needs_copy(number) {
             self.check_memory(1)?;
             self.prepare_write(number)?;
+            // A part is saved at every write, a page only once. This bounds the log when the same cells keep changing.
+            if self.copies.saved_parts.len() > self.copies.dirty.len() * PAGE_BYTES / 4 {
+                self.copies.save(number);
+            }
         }
         Ok(self.copies.part_mut(number, part))
     }

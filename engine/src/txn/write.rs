@@ -14,7 +14,9 @@ use super::in_place::{Reserved, WriteCursor};
 use super::operations::{Pending, PendingValue};
 use crate::store::record::OperationKind;
 use crate::tree::btree::multi::{self, Keys};
-use crate::tree::btree::{self, Appended, MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind, TreeState};
+use crate::tree::btree::{
+    self, Appended, MAX_KEY_BYTES, MAX_VALUE_BYTES, PageStore, TreeKind, TreeState, ValueLocation,
+};
 use crate::tree::page::PAGE_BYTES;
 
 impl Batch {
@@ -120,6 +122,10 @@ impl Batch {
         let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Plain))?;
         let previous = btree::reserve(&mut self.pages, state, key, length, version)?;
         let (_, place) = btree::locate(&self.pages, state, key)?.expect("just inserted");
+        if let ValueLocation::Inline { page, .. } = place {
+            // The undo log may hold only the cell. Save the leaf now, so that filling cannot reach the memory limit.
+            self.pages.page_mut(page)?;
+        }
         self.log(OperationKind::Put, tree, key, PendingValue::InTree(None))?;
         Ok(Reserved { pages: &mut self.pages, place, previous, filled: 0, length })
     }
