@@ -186,9 +186,8 @@ impl DataFile {
             return Err(damage);
         }
         let Some(page) = page.filter(|page| page.checksum() != 0) else { return Ok(PageRef::Mapped(zero_page())) };
-        if let Some(map) = &self.map
-            && offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes
-        {
+        // Without a map, as on a simulated disk, the flag only permits half pages.
+        if self.map.is_none() || offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes {
             self.verified.insert(number);
             // `note` registers damage and then clears the flag. The order here is the reverse, so at least one side
             // sees the other's write.
@@ -197,7 +196,9 @@ impl DataFile {
                 self.verified.remove(number);
                 return Err(damage);
             }
-            return Ok(PageRef::Mapped(mapped_page(map, number)));
+            if let Some(map) = &self.map {
+                return Ok(PageRef::Mapped(mapped_page(map, number)));
+            }
         }
         Ok(PageRef::Version(Arc::from(page)))
     }
@@ -387,7 +388,7 @@ impl DataFile {
         let (first, second) = page.bytes().split_at(BLOCK_BYTES as usize);
         let mut found = [0; PAGE_BYTES - BLOCK_BYTES as usize];
         let is_there = self.verified.contains(number)
-            && self.map.as_ref().is_some_and(|map| map.is_resident(number))
+            && self.map.as_ref().is_none_or(|map| map.is_resident(number))
             && self.file.read_exact_at(&mut found, offset_of(number) + BLOCK_BYTES).is_ok()
             && found == second;
         if is_there { first } else { page.bytes() }

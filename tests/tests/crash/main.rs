@@ -4,6 +4,7 @@ mod enumerate;
 mod every_image;
 mod fail_points;
 mod faults;
+mod half_pages;
 mod images;
 mod kills;
 mod recovery;

@@ -1,0 +1,48 @@
+//! Crashes while a checkpoint writes only the first block of a leaf.
+
+use calamus_disk::sim::SECTOR_BYTES;
+use calamus_disk::{BLOCK_BYTES, Fault, SimDisk, Trouble};
+use calamus_engine::replica::FailPoints;
+use calamus_tests::engine_driver::Failure;
+use calamus_tests::engine_driver::node::Node;
+use calamus_tests::engine_driver::pair::Pair;
+use calamus_tests::oracle::generator::put_all;
+
+use super::enumerate::{CrashPlan, Search, enumerate, options};
+use super::workloads::Sizes;
+
+/// Checkpoints a leaf that is over half full, and inserts into it.
+fn change_first_block(pair: &mut Pair) -> Result<(), Failure> {
+    pair.leader().stage_txn(&put_all("a", (0..10).map(|key| (key, vec![1; 450]))))?;
+    pair.settle()?;
+    pair.leader().checkpoint()?;
+    pair.leader().stage_txn(&put_all("a", [(10, vec![2; 700])]))?;
+    pair.settle()
+}
+
+fn workload(pair: &mut Pair, _: &mut Sizes) -> Result<(), Failure> {
+    change_first_block(pair)?;
+    pair.leader().checkpoint()?;
+    pair.leader().check()
+}
+
+#[test]
+fn the_simulated_disk_receives_half_pages() {
+    let sim = SimDisk::new(1);
+    let mut pair = Pair::around(Node::new(&sim, options(FailPoints::default())), 0).unwrap();
+    change_first_block(&mut pair).unwrap();
+    // A failed sync leaves the writes pending, where they can be counted.
+    sim.plan(Trouble::new(Fault::FailSync).of("data"));
+    pair.leader().engine().checkpoint().expect_err("the sync fails");
+    let pending = sim.pending();
+    let halves = pending.iter().filter(|write| write.parts * SECTOR_BYTES == BLOCK_BYTES as usize).count();
+    assert!(halves >= 2, "page 0 and the leaf take one block each: {pending:?}");
+}
+
+#[test]
+fn a_half_written_leaf_survives_power_cuts_kills_and_failed_syncs() {
+    for search in [Search::PowerCuts, Search::Kills] {
+        let found = enumerate(workload, 0, FailPoints::default(), CrashPlan::new(search));
+        assert_eq!(found.failure, None, "{search:?}");
+    }
+}
