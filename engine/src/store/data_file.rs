@@ -24,6 +24,9 @@
 //! sync stops the engine, and the next start replays every page of the unfinished checkpoint without marking it as
 //! verified. So these pages are written whole.
 //!
+//! The disk may also damage a block under an intact cache. The scrub skips a page that has a version in memory, and a
+//! busy page always has one. So the next write of a skipped page is whole: each pass verifies or renews every block.
+//!
 //! # Read errors
 //!
 //! An unreadable page counts as damaged. The error may be temporary, and an embedded database has no peer to repair
@@ -40,8 +43,8 @@
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
@@ -81,6 +84,8 @@ pub(crate) struct DataFile {
     map: Option<FileMap>,
     map_bytes: u64,
     verified: PageBits,
+    /// Pages that the scrub has skipped, and that must be written whole once.
+    unscrubbed: OnceLock<PageBits>,
     /// Without it, a page stays verified.
     recheck: Option<Recheck>,
     checksums: PageChecksums,
@@ -122,6 +127,7 @@ impl DataFile {
             map,
             map_bytes,
             verified,
+            unscrubbed: OnceLock::new(),
             recheck: None,
             checksums,
             register,
@@ -383,8 +389,19 @@ impl DataFile {
         Ok(())
     }
 
+    /// Makes the next write of a page whole, because the scrub could not verify it.
+    pub(crate) fn note_unscrubbed(&self, number: PageNumber) {
+        self.unscrubbed.get_or_init(PageBits::default).insert(number);
+    }
+
     /// The page, or its first block if the file has the second: see "Half pages" above.
     fn changed_part<'a>(&self, number: PageNumber, page: &'a Page) -> &'a [u8] {
+        if let Some(unscrubbed) = self.unscrubbed.get()
+            && unscrubbed.contains(number)
+        {
+            unscrubbed.remove(number);
+            return page.bytes();
+        }
         let (first, second) = page.bytes().split_at(BLOCK_BYTES as usize);
         let mut found = [0; PAGE_BYTES - BLOCK_BYTES as usize];
         let is_there = self.verified.contains(number)

@@ -90,8 +90,10 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
     let mut buffer = vec![0; count as usize * PAGE_BYTES];
     let readable = store.data.read_from_disk(first, &mut buffer).is_ok();
     let images = buffer.chunks_exact(PAGE_BYTES).map(|bytes| Page::from_ref(bytes.first_chunk().expect("a page")));
-    for ((number, page), _) in numbers.zip(images).zip(in_file).filter(|(_, in_file)| *in_file) {
-        if readable {
+    for ((number, page), in_file) in numbers.zip(images).zip(in_file) {
+        if !in_file {
+            store.data.note_unscrubbed(number);
+        } else if readable {
             store.data.compare(number, page, FoundBy::Scrub);
             if store.data.register().has_page(number) {
                 store.data.retry_unreadable(number);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
-use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
+use calamus_disk::{BLOCK_BYTES, CrashChoice, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -113,6 +113,25 @@ fn any_page_that_is_unreadable_or_erased_is_registered_and_repaired() {
         engine.repair_page(number, &right).expect("the copy is correct");
         check(&engine);
     }
+}
+
+/// Every commit changes page 0, but never its second block.
+#[test]
+fn a_page_that_the_scrub_skips_is_rewritten_whole() {
+    let (sim, engine) = filled();
+    // Damage the block on the disk, and restore it only in the cache.
+    sim.flip_bit(&data(), BLOCK_BYTES, 0);
+    let file = sim.open(&data(), OpenMode::Write).unwrap();
+    file.write_zeros(BLOCK_BYTES, BLOCK_BYTES).unwrap();
+    sim.fail_next_sync();
+    file.sync_data().expect_err("the failure is injected");
+    let reopen = || Engine::open(Arc::new(sim.crash(CrashChoice::LoseAll)), directory(), options());
+    assert!(reopen().is_err(), "page 0 is damaged");
+
+    put(&engine, 3, 1);
+    engine.scrub_now().unwrap();
+    engine.checkpoint().unwrap();
+    check(&reopen().expect("the block was rewritten").0);
 }
 
 #[test]
