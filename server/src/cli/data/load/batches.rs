@@ -54,6 +54,21 @@ pub(super) struct Batch {
     pub end: TextOffset,
     pub documents: Vec<Document>,
     pub bytes: u64,
+    /// Whether the documents come from all over a sorted window.
+    pub is_scattered: bool,
+}
+
+impl Batch {
+    /// Where the documents are in the input, for a message.
+    pub fn lines(&self) -> String {
+        let lines = || self.documents.iter().map(|one| one.line);
+        let range = format!("lines {} to {}", lines().min().unwrap_or(0), lines().max().unwrap_or(0));
+        if self.is_scattered {
+            format!("{} of the documents in {range} (sent in key order)", self.documents.len())
+        } else {
+            range
+        }
+    }
 }
 
 /// Produces the batches of an input.
@@ -220,6 +235,14 @@ mod tests {
         assert!(lines[..200].is_sorted() && !lines.is_sorted());
         lines.sort_unstable();
         assert_eq!((lines, end), ((1..=12_000).collect(), 12_000));
+    }
+
+    #[test]
+    fn a_sorted_batch_does_not_claim_a_whole_range_of_lines() {
+        let mut batches = open(&b"{\"id\":1}\n".repeat(4), 2, 1 << 20);
+        batches.sorting = Some((1, 1 << 20));
+        let mut next = || batches.next_batch().unwrap().unwrap().lines();
+        assert_eq!([next(), next()], ["lines 1 to 2", "2 of the documents in lines 3 to 4 (sent in key order)"]);
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub(super) enum LoadError {
     /// The input is invalid or unreadable.
     Input(InputError),
     /// A batch could not be committed, or its outcome could not be resolved.
-    Batch { first_line: u64, last_line: u64, error: TxnError },
+    Batch { lines: String, error: TxnError },
     /// Writing the position file or the file of acknowledged keys failed.
     Io { doing: String, error: io::Error },
 }
@@ -187,9 +187,9 @@ fn finish(args: &LoadArgs, file: &str, summary: &Summary, stopped: Option<LoadEr
             let next = if summary.documents == 0 { next } else { format!("{next}\n        then {again}") };
             ("bad_line", Failure::new(format!("{file}, line {line}: {what}"), why, next))
         }
-        LoadError::Batch { first_line, last_line, error } => {
+        LoadError::Batch { lines, error } => {
             let unknown = error.outcome() == Outcome::Unknown;
-            let what = format!("{file}, lines {first_line} to {last_line}: {error}");
+            let what = format!("{file}, {lines}: {error}");
             let first = match next_step(&error.failure().reason) {
                 "" => "fix the cause",
                 step => step,

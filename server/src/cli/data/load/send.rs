@@ -150,8 +150,7 @@ async fn keep_alive(sessions: &[Session]) -> Infallible {
 }
 
 fn failed(batch: &Batch, error: TxnError) -> LoadError {
-    let lines = || batch.documents.iter().map(|one| one.line);
-    LoadError::Batch { first_line: lines().min().unwrap_or(0), last_line: lines().max().unwrap_or(0), error }
+    LoadError::Batch { lines: batch.lines(), error }
 }
 
 /// Queues batches until the input ends or the workers stop.
@@ -215,6 +214,8 @@ struct Tracker<'a> {
     summary: Summary,
     /// Everything before it is acknowledged.
     position: Position,
+    /// The size of the acknowledged values, which is at most their size in the input.
+    value_bytes: u64,
     saved: Instant,
     /// The number of the first batch that is not acknowledged.
     next: u64,
@@ -231,7 +232,7 @@ impl<'a> Tracker<'a> {
     fn new(sender: Sender<'a>, position: Position, to_workers: watch::Sender<u64>) -> Tracker<'a> {
         let (summary, saved) = (Summary::new(position.lines), Instant::now());
         let (beyond, own) = (BTreeMap::new(), HashSet::new());
-        Tracker { sender, summary, position, saved, next: 0, to_workers, beyond, own, stopped: None }
+        Tracker { sender, summary, position, value_bytes: 0, saved, next: 0, to_workers, beyond, own, stopped: None }
     }
 
     async fn run(&mut self, mut from_workers: mpsc::Receiver<Sent>) {
@@ -294,7 +295,9 @@ impl<'a> Tracker<'a> {
         if self.stopped.is_none() {
             self.to_workers.send_replace(self.next);
         }
-        self.sender.bar.set_position(self.position.offset);
+        // The position stands still during a sorted window.
+        self.value_bytes += batch.documents.iter().map(|one| one.value.len() as u64).sum::<u64>();
+        self.sender.bar.set_position(self.position.offset.max(self.value_bytes));
         self.sender.bar.set_message(format!("{} documents", self.summary.documents));
     }
 

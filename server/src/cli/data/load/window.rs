@@ -68,7 +68,13 @@ impl Window {
                     batch.bytes += bytes;
                     batch.documents.push(document);
                 }
-                _ => batches.push(Batch { end: self.start, documents: vec![document], bytes, ..Batch::default() }),
+                _ => batches.push(Batch {
+                    end: self.start,
+                    documents: vec![document],
+                    bytes,
+                    is_scattered: true,
+                    ..Batch::default()
+                }),
             }
         }
         if let Some(last) = batches.last_mut() {
