@@ -1,22 +1,22 @@
 //! Crashes while a checkpoint writes only the first block of a leaf.
 
 use calamus_disk::sim::SECTOR_BYTES;
-use calamus_disk::{BLOCK_BYTES, Fault, SimDisk, Trouble};
+use calamus_disk::{BLOCK_BYTES, CrashChoice, Fault, SimDisk, Trouble};
 use calamus_engine::replica::FailPoints;
 use calamus_tests::engine_driver::Failure;
 use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::oracle::generator::put_all;
 
-use super::enumerate::{CrashPlan, Search, enumerate, options};
+use super::enumerate::{CrashPlan, Search, enumerate, options, recover};
 use super::workloads::Sizes;
 
-/// Checkpoints a leaf that is over half full, and inserts into it.
+/// Checkpoints a leaf that is over half full, and inserts into it. These multiples of 6 give keys of one byte.
 fn change_first_block(pair: &mut Pair) -> Result<(), Failure> {
-    pair.leader().stage_txn(&put_all("a", (0..10).map(|key| (key, vec![1; 450]))))?;
+    pair.leader().stage_txn(&put_all("a", (7..17).map(|key| (6 * key, vec![1; 450]))))?;
     pair.settle()?;
     pair.leader().checkpoint()?;
-    pair.leader().stage_txn(&put_all("a", [(10, vec![2; 700])]))?;
+    pair.leader().stage_txn(&put_all("a", [(6 * 17, vec![2; 700])]))?;
     pair.settle()
 }
 
@@ -45,4 +45,23 @@ fn a_half_written_leaf_survives_power_cuts_kills_and_failed_syncs() {
         let found = enumerate(workload, 0, FailPoints::default(), CrashPlan::new(search));
         assert_eq!(found.failure, None, "{search:?}");
     }
+}
+
+#[test]
+fn a_second_block_that_a_failed_sync_left_in_the_cache_is_written_again() {
+    let (sim, options) = (SimDisk::new(1), options(FailPoints::default()));
+    let mut pair = Pair::around(Node::new(&sim, options), 0).unwrap();
+    change_first_block(&mut pair).unwrap();
+    // The oldest cell is in the second block.
+    pair.leader().stage_txn(&put_all("a", [(6 * 7, vec![3; 450])])).unwrap();
+    pair.settle().unwrap();
+    sim.plan(Trouble::new(Fault::FailSync).of("data"));
+    pair.leader().checkpoint().expect_err("the sync fails");
+
+    let promise = pair.leader().promise.lock().clone();
+    let mut restarted = recover(sim.kill(), promise, options).unwrap();
+    restarted.check().unwrap();
+    restarted.checkpoint().unwrap();
+    let promise = restarted.promise.lock().clone();
+    recover(restarted.sim.crash(CrashChoice::LoseAll), promise, options).unwrap().check().unwrap();
 }
