@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use calamus_client::Txn;
-use calamus_harness::in_time;
 use calamus_harness::proxy::{AtHeal, Directions, Fault, FaultProxy};
+use calamus_harness::{in_time, node_status};
+use calamus_proto::v1::error_detail::OutcomeClass;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::stream_answer::Result as CallResult;
 use calamus_proto::v1::stream_call::Request;
@@ -14,6 +15,7 @@ use calamus_tests::acknowledged::Ledger;
 use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::{LIMIT, until};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
 use tonic::{Code, Streaming};
 
@@ -40,6 +42,19 @@ impl RawStream {
             (self.sent + 1..).zip(requests).map(|(number, request)| StreamCall { number, request }).collect();
         self.sent += calls.len() as u64;
         self.requests.unbounded_send(TxnStreamRequest { calls }).unwrap();
+    }
+
+    /// Sends calls that cannot finish yet, and asserts that the node runs all of them at once.
+    ///
+    /// The node starts calls in order and rejects an empty call immediately. So an empty last call must be answered first.
+    async fn put_in_flight(&mut self, requests: impl IntoIterator<Item = Option<Request>>) {
+        self.send(requests.into_iter().chain([None]));
+        let answers = in_time(self.responses.message()).await.unwrap().expect("the stream is open").answers;
+        assert!(
+            answers.iter().map(|answer| answer.number).eq([self.sent]),
+            "answered too early: {:?}",
+            answers.first()
+        );
     }
 
     /// Stops sending and reads to the end. Returns the results in the order of their calls, and the stream's status.
@@ -170,30 +185,89 @@ async fn calls_of_a_session_run_once_when_a_cut_stream_is_repeated() {
 async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() {
     let mut cluster = Cluster::start(setup()).await;
     let (client, leader) = (cluster.client().await.streaming(), cluster.leader().await);
-    let mut pending = Vec::new();
-    for _ in 0..4 {
+    let (mut pending, mut calls) = (Vec::new(), Vec::new());
+    for _ in 0..5 {
         let session = client.session().await.unwrap();
         for _ in 0..250 {
-            pending.push(session.begin(increment()).await.unwrap());
+            let begun = session.begin(increment()).await.unwrap();
+            let tag = TxnSession { id: session.id(), sequence: begun.sequence(), lowest_unanswered: 1 };
+            calls.push(Some(Request::Txn(TxnRequest { session: Some(tag), ..increment().request().clone() })));
+            pending.push(begun);
         }
     }
+    // The client may fall back to single calls, so the first attempts of 1,000 transactions use a raw stream.
+    let (streamed, calls) = (pending.split_off(250), calls.split_off(250));
+    let mut stream = RawStream::open(cluster.address(leader)).await;
+
     // The frozen followers let nothing commit. They find the first batches in their sockets when they wake.
     let log_end = cluster.status_now(leader).await.last_log;
     for follower in cluster.others(leader) {
         cluster.process(follower).freeze().await.unwrap();
     }
-    let runs: JoinSet<_> = pending.into_iter().map(|pending| async move { pending.run().await.unwrap() }).collect();
+    let mut runs: JoinSet<_> = pending.into_iter().map(|pending| async move { pending.run().await.unwrap() }).collect();
     until("a batch is appended", LIMIT, async || (cluster.status_now(leader).await.last_log != log_end).then_some(()))
         .await;
+    stream.put_in_flight(calls).await;
     cluster.kill(leader);
     cluster.others(leader).into_iter().for_each(|follower| cluster.nodes()[follower].thaw().unwrap());
+    let (results, end) = stream.finish().await;
+    assert!(results.iter().all(|result| matches!(result, CallResult::Error(_))) && end != Code::Ok);
 
+    for pending in streamed {
+        runs.spawn(async move { pending.run().await.unwrap() });
+    }
     let done = runs.join_all().await;
     assert!(done.iter().any(|done| done.unknown_attempts > 0));
     let mut values: Vec<_> = done.iter().map(|done| done.added(0).unwrap()).collect();
     values.sort_unstable();
-    assert!(values.into_iter().eq(1..=1000));
-    assert_eq!(counter(&cluster).await, 1000);
+    assert!(values.into_iter().eq(1..=1250));
+    assert_eq!(counter(&cluster).await, 1250);
     cluster.restart(leader);
+    cluster.close(&Ledger::default()).await;
+}
+
+#[tokio::test]
+async fn a_stopping_node_answers_the_accepted_calls_and_ends_an_open_stream() {
+    let mut cluster = Cluster::start(setup()).await;
+    assert_eq!(counter(&cluster).await, 0);
+    let leader = cluster.leader().await;
+    let mut stream = RawStream::open(cluster.address(leader)).await;
+    let mut followers = Vec::new();
+    for follower in cluster.others(leader) {
+        let process = cluster.process(follower);
+        process.freeze().await.unwrap();
+        followers.push(Pid::from_raw(process.id().try_into().unwrap()).unwrap());
+    }
+    stream.put_in_flight(vec![txn(&increment()); 100]).await;
+
+    // Nothing commits before the shutdown has begun. The client's side stays open until the node has exited.
+    let channel = cluster.nodes()[leader].channel();
+    let thaw = async {
+        let stopping = async || node_status(channel.clone(), LIMIT).await.is_none_or(|node| node.frozen).then_some(());
+        until("the leader admits no more writes", LIMIT, stopping).await;
+        for follower in followers {
+            kill_process(follower, Signal::CONT).unwrap();
+        }
+    };
+    let _open = stream.requests.clone();
+    let ((), (), (results, _)) = tokio::join!(cluster.terminate(leader, Signal::TERM), thaw, stream.finish());
+    assert_eq!(results.len(), 100, "every accepted call is answered");
+
+    // On a slow machine the shutdown stops waiting for the quorum. Its answers must still be true.
+    let (mut committed, mut unknown) = (0, 0);
+    for result in results {
+        match result {
+            CallResult::Error(error) => {
+                unknown += i64::from(error.detail.unwrap().outcome() != OutcomeClass::NotCommitted)
+            }
+            _ => committed += 1,
+        }
+    }
+    cluster.restart(leader);
+    let count = counter(&cluster).await;
+    assert!(
+        (committed..=committed + unknown).contains(&count),
+        "{count} ran, {committed} committed, {unknown} unknown"
+    );
     cluster.close(&Ledger::default()).await;
 }
