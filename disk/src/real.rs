@@ -344,11 +344,23 @@ fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::
 const CALL_BYTES: usize = 2 << 20;
 const BLOCK: usize = BLOCK_BYTES as usize;
 
+/// The idle buffers for direct writes. All files share them, because the first use of a huge page is slow.
+static BUFFERS: Mutex<Vec<MmapMut>> = Mutex::new(Vec::new());
+
+/// Takes or maps a buffer of twice [`CALL_BYTES`], which contains one aligned huge page.
+fn take_buffer() -> Option<MmapMut> {
+    let idle = BUFFERS.lock().pop();
+    idle.or_else(|| {
+        let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
+        // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages work too.
+        let _ = buffer.advise(Advice::HugePage);
+        Some(buffer)
+    })
+}
+
 /// A second handle to a file, for direct writes.
 struct DirectFile {
     file: File,
-    /// Twice [`CALL_BYTES`] of address space, which contains one aligned huge page.
-    buffer: Mutex<MmapMut>,
     refused: AtomicBool,
 }
 
@@ -389,10 +401,7 @@ fn open_direct_reader(path: &Path) -> Option<File> {
 impl DirectFile {
     fn open(path: &Path) -> Option<Self> {
         let file = open_direct(OpenOptions::new().write(true), path)?;
-        let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
-        // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages work too.
-        let _ = buffer.advise(Advice::HugePage);
-        Some(Self { file, buffer: Mutex::new(buffer), refused: AtomicBool::new(false) })
+        Some(Self { file, refused: AtomicBool::new(false) })
     }
 
     /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller must then repeat the
@@ -403,11 +412,16 @@ impl DirectFile {
         if !aligned || self.refused.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let mut buffer = self.buffer.lock();
-        let capacity = length.min(CALL_BYTES);
+        let Some(mut buffer) = take_buffer() else { return Ok(false) };
         let start = buffer.as_ptr().align_offset(CALL_BYTES);
-        let bytes = &mut buffer[start..start + capacity];
-        let (mut filled, mut offset) = (0, offset);
+        let written = self.write_through(&mut buffer[start..start + CALL_BYTES], parts, offset);
+        BUFFERS.lock().push(buffer);
+        written
+    }
+
+    /// Gathers `parts` in the aligned `bytes`, and writes those whenever they are full.
+    fn write_through(&self, bytes: &mut [u8], parts: &[IoSlice<'_>], mut offset: u64) -> io::Result<bool> {
+        let (mut filled, capacity) = (0, bytes.len());
         for part in parts {
             let mut rest = &part[..];
             while !rest.is_empty() {
