@@ -12,7 +12,7 @@ use bytes::Bytes;
 use calamus_harness::Node;
 use calamus_harness::ports::free_address;
 use tokio::task::JoinSet;
-use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use crate::calamus::{Connections, LEADER_CONNECTIONS, NODE_CONNECTIONS, connect};
@@ -182,11 +182,15 @@ impl Watchable for Etcd {
             // A watch starts at the member's own state. A linearizable read brings that up to date.
             get(channel.clone(), RangeRequest { key: "any".into(), serializable: false }).await?;
             let create_request = Some(WatchCreateRequest { key: "\0".into(), range_end: "\0".into() });
-            let requests = tokio_stream::once(WatchRequest { create_request }).chain(tokio_stream::pending());
+            let (sender, requests) = tokio::sync::mpsc::channel(1);
+            sender.send(WatchRequest { create_request }).await?;
+            let requests = ReceiverStream::new(requests);
             let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
             let (mut responses, mut inbox) = (client.watch(requests).await?.into_inner(), inbox.clone());
             ensure!(responses.message().await?.is_some_and(|first| first.created), "etcd did not create the watch");
             watchers.spawn(async move {
+                // Open requests keep the watch alive in etcd, where it would slow later rows. They end with this task.
+                let _sender = sender;
                 while !inbox.complete {
                     let response = responses.message().await?.filter(|response| !response.canceled);
                     let events = response.context("etcd ended the watch")?.events;
