@@ -8,8 +8,10 @@
 //! | was sent when the stream ends | a status without a detail, so its outcome is unknown |
 //! | was not sent, because the stream is full, ended or did not open | it is made as a single call instead |
 //!
-//! No call is sent before the node has accepted the stream. Until then calls go alone, unless the program asked for
+//! No call is sent before the node has accepted the stream. Until then it is a single call, unless the program chose
 //! [`OpenStream::Always`]. So a node of version 0.1.0, or a proxy that cannot stream, delays nothing.
+//!
+//! A stream is full at [`STREAM_SLOTS`]. A call takes one slot or more, by its size.
 //!
 //! A stream takes calls only for [`LIFETIME`], and then finishes them. This lets a proxy drain its connections, and the
 //! node reclaim idle ones.
@@ -43,7 +45,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const REOPEN_AFTER: Duration = Duration::from_secs(60);
 /// How long a stream takes new calls.
 const LIFETIME: Duration = Duration::from_secs(2);
-/// A larger call (4 MiB) goes alone, so that it does not delay the others.
+/// A larger call (4 MiB) is made as a single call, so that it does not delay the others.
 const MAX_CALL_SLOTS: usize = STREAM_SLOTS / 4;
 /// A message ends at this many slots, so that the node can start on it while the next one travels.
 const MESSAGE_SLOTS: usize = 128;
@@ -74,7 +76,7 @@ impl Connection {
     }
 
     async fn call(&self, request: CallRequest, open: OpenStream) -> Result<Option<CallResult>, Status> {
-        let _in_flight = self.multiplexer().calls.clone();
+        let _in_flight = self.multiplexer().in_flight.clone();
         let (reply, delivery) = oneshot::channel();
         self.multiplexer().submit(self, QueuedCall { slots: request.slots(), request, reply }, open);
         match delivery.await {
@@ -146,13 +148,13 @@ pub(crate) type StreamFailures = Arc<Mutex<HashMap<String, Instant>>>;
 pub(crate) struct Multiplexer {
     stream: Mutex<Option<StreamHandle>>,
     /// Cloned by each call in flight.
-    calls: Arc<()>,
+    in_flight: Arc<()>,
     failures: StreamFailures,
 }
 
 impl Multiplexer {
     pub fn new(failures: StreamFailures) -> Multiplexer {
-        Multiplexer { stream: Mutex::default(), calls: Arc::default(), failures }
+        Multiplexer { stream: Mutex::default(), in_flight: Arc::default(), failures }
     }
 
     fn submit(&self, node: &Connection, call: QueuedCall, open: OpenStream) {
@@ -161,7 +163,7 @@ impl Multiplexer {
         }
         let mut stream = self.stream.lock().expect("no panic while held");
         // The count includes the field itself and this call.
-        let wanted = open == OpenStream::Always || Arc::strong_count(&self.calls) > 2;
+        let wanted = open == OpenStream::Always || Arc::strong_count(&self.in_flight) > 2;
         if wanted && stream.as_ref().is_none_or(|stream| stream.queue.is_closed()) && !self.failed_recently(node) {
             *stream = Some(StreamHandle::open(node, self.failures.clone()));
         }
@@ -284,9 +286,9 @@ impl StreamTask {
     }
 
     fn deliver(&mut self, answer: StreamAnswer) {
-        // A stopping node lets single calls finish, but must cut a stream that stays in use.
+        // A stopping node first freezes. It lets single calls finish, but must cut a stream that stays in use.
         if let Some(CallResult::Error(error)) = &answer.result
-            && error.detail.as_ref().is_some_and(|detail| detail.reason == "stopping")
+            && error.detail.as_ref().is_some_and(|detail| matches!(&*detail.reason, "frozen" | "stopping"))
         {
             self.calls.close();
         }

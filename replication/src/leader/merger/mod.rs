@@ -348,7 +348,7 @@ impl Inbox {
             } else if shared.frozen {
                 TxnError::not_committed(
                     reason::FROZEN,
-                    "an operator has frozen the writes of this node; nothing was changed, send it again later",
+                    "an operator or a shutdown has frozen this node's writes; nothing was changed, send it again later",
                 )
             } else {
                 shared.busy = true;
