@@ -15,7 +15,7 @@ use rand::{RngCore, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::BackupArgs;
-use super::node::{LIMIT, catches_up, remove_node, start};
+use super::node::{LIMIT, remove_node, start, wait_until_caught_up};
 use crate::calamus::Calamus;
 use crate::etcd::Etcd;
 use crate::report::Mark;
@@ -117,7 +117,7 @@ async fn add_ours(cluster: &Calamus, home: &Path, binary: &Path, entries: Entrie
     let mut node = Node::new(home, "n3")?;
     let began = Instant::now();
     start(&mut node, binary, &["--join", &leader]).await?;
-    catches_up(&mut node, async || cluster.leader().await).await?;
+    wait_until_caught_up(&mut node, async || cluster.leader().await).await?;
     entries.check_length(cluster.get_local(node.address(), entries.last_key()).await?)?;
     let seconds = began.elapsed().as_secs_f64();
     remove_node(node, &leader).await?;

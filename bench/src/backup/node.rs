@@ -41,7 +41,7 @@ pub async fn status(node: &Node) -> Result<NodeStatus> {
 }
 
 /// Waits until the node leads.
-pub async fn leads(node: &mut Node) -> Result<()> {
+pub async fn wait_until_leading(node: &mut Node) -> Result<()> {
     let wait = wait_until("the node leads");
     while node.status().await.is_none_or(|status| status.role() != Role::Leader) {
         pause(node, &wait).await?;
@@ -50,7 +50,7 @@ pub async fn leads(node: &mut Node) -> Result<()> {
 }
 
 /// Waits until the node has applied everything that the leader had applied just before.
-pub async fn catches_up(node: &mut Node, leader: impl AsyncFn() -> Result<NodeStatus>) -> Result<NodeStatus> {
+pub async fn wait_until_caught_up(node: &mut Node, leader: impl AsyncFn() -> Result<NodeStatus>) -> Result<NodeStatus> {
     let wait = wait_until("the node has caught up");
     loop {
         let wanted = leader().await?.applied.context("the leader has applied nothing")?.index;

@@ -15,7 +15,7 @@ use calamus_harness::Node;
 
 use super::clients::Clients;
 use super::memory::Peak;
-use super::node::{self, catches_up, leads, remove_node};
+use super::node::{self, remove_node, wait_until_caught_up, wait_until_leading};
 use super::{BackupArgs, CopyStats, data, fill_in_child, growth_mark, line, tcp, writers};
 use crate::report::Mark;
 
@@ -39,7 +39,7 @@ pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<
     let mut source = Node::new(home, "n1")?;
     let entries = fill(args, home, binary, source.directory(), source.address())?;
     node::start(&mut source, binary, &[]).await?;
-    leads(&mut source).await?;
+    wait_until_leading(&mut source).await?;
     println!("{} MB of data to seed a node with", data::file_bytes(source.directory())? / 1_000_000);
     let mut bed = Testbed { binary, home, source };
 
@@ -118,7 +118,7 @@ impl Testbed<'_> {
         let began = Instant::now();
         node::start(&mut node, self.binary, &["--join", self.source.address()]).await?;
         let memory = Peak::of(node.running()?.id())?;
-        let status = catches_up(&mut node, async || node::status(&self.source).await).await?;
+        let status = wait_until_caught_up(&mut node, async || node::status(&self.source).await).await?;
         let seconds = began.elapsed().as_secs_f64();
         ensure!(status.generation > 1, "the new node caught up from the journal without seeding: {status:?}");
         let took = CopyStats { bytes: data::file_bytes(node.directory())?, seconds, rss_growth: memory.growth() };
@@ -129,7 +129,7 @@ impl Testbed<'_> {
     async fn restart_limited(&mut self, mib_s: u64) -> Result<()> {
         self.source.terminate(rustix::process::Signal::TERM, node::LIMIT).await?;
         node::start(&mut self.source, self.binary, &["--seed-mib-s", &mib_s.to_string()]).await?;
-        leads(&mut self.source).await
+        wait_until_leading(&mut self.source).await
     }
 }
 

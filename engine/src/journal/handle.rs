@@ -83,9 +83,9 @@ impl Journal {
     }
 
     /// Drains the queue on this thread, or wakes the writer thread.
-    pub(crate) fn dispatch(&self, who: Drainer) {
+    pub(crate) fn dispatch(&self, drainer: Drainer) {
         let shared = self.shared();
-        if who == Drainer::Caller || shared.options.mode == JournalMode::Inline {
+        if drainer == Drainer::Caller || shared.options.mode == JournalMode::Inline {
             shared.drain();
         } else {
             shared.wake.notify_one();
@@ -153,10 +153,10 @@ impl Journal {
     }
 
     /// Like [`Self::run_in_order`], but waits for the outcome.
-    pub(super) fn run_and_wait(&self, job: InOrder, who: Drainer) -> Result<(), StorageError> {
+    pub(super) fn run_and_wait(&self, job: InOrder, drainer: Drainer) -> Result<(), StorageError> {
         let (done, wait) = super::completion();
         self.queue(|state| state.enqueue(Job::InOrder(job), Some(done)))?;
-        self.dispatch(who);
+        self.dispatch(drainer);
         wait()
     }
 

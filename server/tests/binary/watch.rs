@@ -89,12 +89,12 @@ fn a_watch_saves_its_position_before_its_first_change() {
     put(&node, "other", "k", "not watched");
     wait_for("the position passes the unwatched write", || saved().filter(|position| position.txn_id > begun));
     first.end(Signal::KILL);
-    put(&node, "t", "k1", "while nobody watched");
+    put(&node, "t", "k1", "unwatched");
     let more = [&arguments[1..], &["--json", "--count", "1"]].concat();
     let output = run(&[&["watch"], &more[..]].concat());
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     let line: Value = serde_json::from_slice(&output.stdout).expect("one line");
-    assert_eq!(values(&[line]), ["while nobody watched"]);
+    assert_eq!(values(&[line]), ["unwatched"]);
 }
 
 #[tokio::test]

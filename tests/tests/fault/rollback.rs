@@ -74,7 +74,7 @@ async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
     let log = cluster.process(node).log_tail();
     assert!(log.contains("put back to an earlier state") && log.contains("--join"), "{log}");
     cluster.process(lagging).thaw().expect("the process runs");
-    put(&cluster, lagging, &mut ledger, "the others go on".to_owned()).await;
+    put(&cluster, lagging, &mut ledger, "the others continue".to_owned()).await;
     let old = cluster.status_now(leader).await.raft_id;
     cluster.wipe(node);
     cluster.rejoin(node, leader);

@@ -28,7 +28,7 @@ async fn costs_the_leader(mutants: &str) -> bool {
     let answer = asked.transfer(TransferRequest { to: cluster.name(lags).to_owned() }).await;
     let refused = answer.is_err_and(|status| status.code() == Code::FailedPrecondition);
     if refused {
-        let (key, value) = ("after", "goes on");
+        let (key, value) = ("after", "the transfer");
         let txn_id =
             cluster.put_to(leader, DOCUMENTS, key, value.into()).await.expect("the leader still accepts writes");
         ledger.note(key.to_owned(), value.as_bytes(), txn_id);

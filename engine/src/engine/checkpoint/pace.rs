@@ -50,7 +50,7 @@ pub(crate) struct PaceSample {
     /// Bytes of page versions.
     pub(crate) version_bytes: usize,
     /// Whether a caller waits for the checkpoint, or disk space is short.
-    pub(crate) awaited: bool,
+    pub(crate) urgent: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -88,11 +88,11 @@ impl Pacer {
     }
 
     /// How long to pause after `written` of `all` pages; `None` to continue. Call it again after each pause.
-    pub(crate) fn wait(&mut self, written: usize, all: usize, sample: &PaceSample) -> Option<Duration> {
+    pub(crate) fn pause(&mut self, written: usize, all: usize, sample: &PaceSample) -> Option<Duration> {
         if sample.journal_bytes != self.grown.journal_bytes {
             self.grown = *sample;
         }
-        if sample.awaited || sample.time.saturating_sub(self.grown.time) >= IDLE_AFTER {
+        if sample.urgent || sample.time.saturating_sub(self.grown.time) >= IDLE_AFTER {
             return None;
         }
         let (due, done) = (self.due(sample), written as u64 * 1000 / all.max(1) as u64);
@@ -155,7 +155,7 @@ impl<'a> WriteThrottle<'a> {
             journal_bytes: journal.bytes_written,
             sync: journal.recent_sync,
             version_bytes: self.store.versions.bytes(),
-            awaited: self.core.bell.is_awaited() || self.core.is_short_of_space(self.store),
+            urgent: self.core.bell.is_awaited() || self.core.is_short_of_space(self.store),
         }
     }
 
@@ -183,7 +183,7 @@ impl<'a> WriteThrottle<'a> {
         match &self.pacer {
             Some(pacer) => {
                 let mut pacer = pacer.borrow_mut();
-                while let Some(pause) = pacer.wait(progress.written, progress.all, &self.sample()) {
+                while let Some(pause) = pacer.pause(progress.written, progress.all, &self.sample()) {
                     self.core.bell.pause_checkpoint(pause);
                 }
             }

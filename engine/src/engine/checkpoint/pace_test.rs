@@ -11,7 +11,7 @@ const START: PaceSample = PaceSample {
     journal_bytes: 1000 * MIB,
     sync: Duration::from_micros(100),
     version_bytes: 64 << 20,
-    awaited: false,
+    urgent: false,
 };
 const PIECES: usize = 1000;
 const SLOW: Duration = Duration::from_micros(400);
@@ -32,7 +32,7 @@ impl SimulatedLoad {
             journal_bytes: START.journal_bytes + grown(self.journal_bytes_per_second),
             sync: (self.sync)(time),
             version_bytes: START.version_bytes + grown(self.version_bytes_per_second as u64) as usize,
-            awaited: time >= self.awaited_from,
+            urgent: time >= self.awaited_from,
         }
     }
 
@@ -41,7 +41,7 @@ impl SimulatedLoad {
         let mut pacer = Pacer::new(LIMITS, START);
         let (mut time, mut begun) = (Duration::ZERO, Vec::new());
         while begun.len() < PIECES {
-            match pacer.wait(begun.len(), PIECES, &self.sample(time)) {
+            match pacer.pause(begun.len(), PIECES, &self.sample(time)) {
                 Some(wait) => time += wait,
                 None => {
                     begun.push(time);
