@@ -1,6 +1,7 @@
 //! The gRPC services of a node, all served on one port.
 //!
-//! A request passes `admission.rs` and then the file of its service, which calls [`Node`]. [`status`] converts errors.
+//! A request passes `admission.rs`, then `shortcut.rs` (for `Kv`) or the router, and then the file of its service, which
+//! calls [`Node`]. [`status`] converts errors.
 //!
 //! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Watch` and `Backup` to 4 MiB. The transport
 //!   rejects a longer message before reading it.
