@@ -220,6 +220,7 @@ async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize)
         reported.push(client.await.map_err(|panic| format!("seed {seed}: {panic}"))?);
     }
     // Deliver the remaining copies to a leader that accepts every proposal.
+    consensus.end_script();
     consensus.lead();
     let late = std::mem::take(&mut *late.lock());
     consensus.pump(futures::future::join_all(late)).await;

@@ -177,6 +177,12 @@ impl TestConsensus {
         }
     }
 
+    /// Accepts every later proposal, and reports the delayed refusals, for which the merger would wait forever.
+    pub(crate) fn end_script(&self) {
+        self.state.lock().script.clear();
+        self.tell_refusals();
+    }
+
     /// Makes another node the leader. The first `kept` entries survive, and the new leader writes `writes`. Proposers
     /// learn their outcomes only if `report` is set.
     pub(crate) fn depose(&self, kept: usize, report: bool, writes: impl FnOnce(&mut Batch)) {
