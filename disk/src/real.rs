@@ -288,10 +288,11 @@ impl DiskFile for RealFile {
     /// so after zeroing in 1 MiB pieces every journal sync would write back 1 MiB.
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         let mut done = 0;
-        if let Some(direct) = DirectFile::open(&self.path) {
+        if let (Some(direct), Some(aligned)) = (DirectFile::open(&self.path), aligned_zeros()) {
             while done < length {
-                let (piece, at) = (zeros(length - done), offset + done);
-                if !direct.write_at(&[piece], at).map_err(|error| self.failed(at, "write", &error))? {
+                let (piece, at) = (&aligned[..(length - done).min(CALL_BYTES as u64) as usize], offset + done);
+                let write = || direct.write(piece, at).map_err(|error| self.failed(at, "write", &error));
+                if !direct.accepts(at, piece.len()) || !write()? {
                     break;
                 }
                 done += piece.len() as u64;
@@ -347,15 +348,22 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 /// The idle buffers for direct writes. All files share them, because the first use of a huge page is slow.
 static BUFFERS: Mutex<Vec<MmapMut>> = Mutex::new(Vec::new());
 
-/// Takes or maps a buffer of twice [`CALL_BYTES`], which contains one aligned huge page.
-fn take_buffer() -> Option<MmapMut> {
-    let idle = BUFFERS.lock().pop();
-    idle.or_else(|| {
-        let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
-        // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages work too.
-        let _ = buffer.advise(Advice::HugePage);
-        Some(buffer)
-    })
+/// Maps a zeroed buffer of twice [`CALL_BYTES`], which contains one aligned huge page.
+fn map_buffer() -> Option<MmapMut> {
+    let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
+    // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages work too.
+    let _ = buffer.advise(Advice::HugePage);
+    Some(buffer)
+}
+
+/// [`CALL_BYTES`] zeros that a direct write takes without a copy.
+fn aligned_zeros() -> Option<&'static [u8]> {
+    static ZEROS: OnceLock<MmapMut> = OnceLock::new();
+    if ZEROS.get().is_none() {
+        let _ = ZEROS.set(map_buffer()?);
+    }
+    let buffer = ZEROS.get()?;
+    Some(&buffer[buffer.as_ptr().align_offset(CALL_BYTES)..][..CALL_BYTES])
 }
 
 /// A second handle to a file, for direct writes.
@@ -404,15 +412,19 @@ impl DirectFile {
         Some(Self { file, refused: AtomicBool::new(false) })
     }
 
+    fn accepts(&self, offset: u64, length: usize) -> bool {
+        offset.is_multiple_of(BLOCK_BYTES) && length.is_multiple_of(BLOCK) && !self.refused.load(Ordering::Relaxed)
+    }
+
     /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller must then repeat the
     /// whole write through the cache.
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<bool> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
-        let aligned = offset.is_multiple_of(BLOCK_BYTES) && length.is_multiple_of(BLOCK);
-        if !aligned || self.refused.load(Ordering::Relaxed) {
+        if !self.accepts(offset, length) {
             return Ok(false);
         }
-        let Some(mut buffer) = take_buffer() else { return Ok(false) };
+        let idle = BUFFERS.lock().pop();
+        let Some(mut buffer) = idle.or_else(map_buffer) else { return Ok(false) };
         let start = buffer.as_ptr().align_offset(CALL_BYTES);
         let written = self.write_through(&mut buffer[start..start + CALL_BYTES], parts, offset);
         BUFFERS.lock().push(buffer);

@@ -21,6 +21,22 @@ fn punch_falls_back_to_writing_zeros() {
 }
 
 #[test]
+fn zeros_cover_exactly_their_range_whatever_was_written_before() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("file");
+    let ones = vec![1; 3 * CALL_BYTES];
+    for (offset, length) in [(0, BLOCK), (BLOCK, 2 * CALL_BYTES), (BLOCK, CALL_BYTES + 100), (100, CALL_BYTES)] {
+        std::fs::write(&path, []).expect("created");
+        let file = RealDisk::open_file(&path, OpenMode::WriteBlocks).expect("open");
+        file.write_at(&[IoSlice::new(&ones)], 0).expect("written");
+        file.write_zeros(offset as u64, length as u64).expect("zeroed");
+        let mut expected = ones.clone();
+        expected[offset..offset + length].fill(0);
+        assert!(std::fs::read(&path).expect("readable") == expected, "{length} zeros at {offset}");
+    }
+}
+
+#[test]
 fn a_map_leaves_half_of_the_addresses_when_they_are_limited() {
     let mapped = |limit: u64, kind: io::ErrorKind| {
         map_within_limits(1 << 40, |length| if length <= limit { Ok(length) } else { Err(kind.into()) })
