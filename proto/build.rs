@@ -14,7 +14,8 @@ const FILES: [&str; 5] = [
 ];
 
 /// The calls that were added to a service after version 0.1.0: generated file, name and request type. They get a default
-/// body, so that older implementations of the service still compile.
+/// body, so that older implementations of the service still compile. No other call may have the same request type, and a
+/// streamed response must be named `<Call>Response`.
 const ADDED_CALLS: &[(&str, &str, &str)] = &[
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
     ("calamus.v1.rs", "TxnStream", "tonic::Streaming<super::TxnStreamRequest>"),

@@ -41,8 +41,8 @@ impl Client {
         Ok(second.filter(|second| age(second) < age(&first)).unwrap_or(first))
     }
 
-    /// Avoids a node that returned stale data, unless the application asked for that node only. Returns whether it
-    /// does.
+    /// Avoids a node that returned stale data, unless the application asked for that node only. Returns whether the
+    /// node is now avoided.
     pub(crate) fn avoid_if_lagging(&self, address: &str, point: Option<&ReadPoint>) -> bool {
         let is_named = || self.options.read_from == ReadFrom::Endpoints && self.discovery.routing().seeds == [address];
         let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG) && !is_named();
@@ -70,6 +70,7 @@ impl Discovery {
                 let Some(discovery) = discovery.upgrade() else { return };
                 let scope = discovery.routing().start_probe(&address);
                 let answers = match scope {
+                    // The node is no longer avoided, so there is nothing to probe.
                     None => true,
                     Some(Avoided::ByAll) => {
                         let (address, answer) = discovery.probe(address.clone()).await;

@@ -50,7 +50,7 @@ impl ReportedRole {
 /// A change of a node's reported role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RoleChange {
-    /// When the change was observed.
+    /// When the change was observed, in microseconds since the start of the timeline.
     pub at_us: u64,
     /// The node's name.
     pub node: String,

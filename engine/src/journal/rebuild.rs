@@ -3,8 +3,8 @@
 //! Blocks are local, so no other node can supply them. The index provides most fields: the frames, their end and the
 //! last chain value. A rebuilt block attests its own position, because everything before it is durable by now. Its
 //! number and epoch come from the neighbouring blocks:
-//! - A gap between two frames holds a group block. A truncation block precedes it if the journal was truncated or
-//!   reopened there.
+//! - A gap between two frames holds a group block. A truncation block ([`GroupKind::Cut`]) precedes it if the journal
+//!   was truncated or reopened there.
 //! - A group block has the epoch of the previous block and the next number, even after a truncation block.
 //!
 //! So one intact block determines its neighbours, but not across the epoch change of a truncation. If the neighbours
@@ -18,27 +18,30 @@ use calamus_disk::ids::LogIndex;
 use crate::journal::format::{FIRST_SEGMENT, GroupBlock, GroupKind, SegmentHeader, chain_low};
 use crate::journal::state::JournalState;
 
+/// The number and the epoch of a block.
+pub(super) type BlockId = (u64, u64);
+
 /// A unit between frames that must hold a block.
 pub(super) struct Unit {
     /// The byte offset in the segment.
     pub offset: u64,
     /// The following frame, as an index into the scrubbed run.
-    pub of: usize,
+    pub next_frame: usize,
     /// The expected kind.
     pub kind: GroupKind,
     /// The block found there, if it is valid.
     pub block: Option<GroupBlock>,
 }
 
-/// Infers (number, epoch) of the block at `units[at]` from its neighbours.
-pub(super) fn numbered(units: &[Unit], at: usize, header: Option<&SegmentHeader>) -> Option<(u64, u64)> {
+/// Infers the id of the block at `units[at]` from its neighbours.
+pub(super) fn infer_id(units: &[Unit], at: usize, header: Option<&SegmentHeader>) -> Option<BlockId> {
     match (from_earlier_blocks(units, at, header), from_later_blocks(units, at)) {
         (Some(before), Some(after)) => (before == after).then_some(before),
         (before, after) => before.or(after),
     }
 }
 
-fn from_earlier_blocks(units: &[Unit], at: usize, header: Option<&SegmentHeader>) -> Option<(u64, u64)> {
+fn from_earlier_blocks(units: &[Unit], at: usize, header: Option<&SegmentHeader>) -> Option<BlockId> {
     for (distance, unit) in (0..).zip(units[..=at].iter().rev()) {
         if let Some(block) = &unit.block {
             return Some((block.number + distance, block.epoch));
@@ -50,7 +53,7 @@ fn from_earlier_blocks(units: &[Unit], at: usize, header: Option<&SegmentHeader>
     header.map(|header| (header.first_group + at as u64, header.epoch))
 }
 
-fn from_later_blocks(units: &[Unit], at: usize) -> Option<(u64, u64)> {
+fn from_later_blocks(units: &[Unit], at: usize) -> Option<BlockId> {
     for (distance, unit) in (0..).zip(&units[at..]) {
         if distance > 0 && unit.kind == GroupKind::Cut {
             return None;
@@ -62,11 +65,11 @@ fn from_later_blocks(units: &[Unit], at: usize) -> Option<(u64, u64)> {
     None
 }
 
-/// Infers (first group number, epoch) of a segment from its first blocks.
-pub(super) fn of_segment(segment: u64, units: &[Unit]) -> Option<(u64, u64)> {
+/// Infers the id that a segment header holds, from the first blocks of the segment.
+pub(super) fn infer_first_id(segment: u64, units: &[Unit]) -> Option<BlockId> {
     match units.first()? {
         Unit { kind: GroupKind::Append, block: Some(block), .. } => Some((block.number, block.epoch)),
-        Unit { kind: GroupKind::Append, .. } => numbered(units, 0, None),
+        Unit { kind: GroupKind::Append, .. } => infer_id(units, 0, None),
         _ => (segment == FIRST_SEGMENT).then_some((1, 0)),
     }
 }
@@ -77,7 +80,7 @@ pub(super) fn block(
     kind: GroupKind,
     offset: u64,
     next: LogIndex,
-    id: (u64, u64),
+    id: BlockId,
 ) -> Option<GroupBlock> {
     let (segment, _) = state.geometry.place(state.index.get(next)?.position);
     let mut block = GroupBlock::new(kind, id, state.geometry.position(segment, offset), state.index.end_before(next)?);

@@ -31,7 +31,7 @@ use crate::journal::format::{
     span,
 };
 use crate::journal::reader::decode;
-use crate::journal::rebuild::{self, Unit, numbered};
+use crate::journal::rebuild::{self, BlockId, Unit};
 use crate::journal::state::{IndexEntry, JournalState};
 use crate::journal::writer::Shared;
 use crate::journal::{Drainer, Journal};
@@ -82,7 +82,7 @@ struct FailedCheck {
     offset: u64,
     what: String,
     /// For a block or header that can be rebuilt: its kind, number and epoch.
-    numbered: Option<(GroupKind, (u64, u64))>,
+    block_id: Option<(GroupKind, BlockId)>,
 }
 
 impl Journal {
@@ -159,24 +159,24 @@ fn compare(shared: &Shared, run: &ScrubRun, bytes: &Bytes, aligned: u64) -> Vec<
     };
     let header = run.start.map(|start| header_of(shared, run, start, &slice(0, SEGMENT_HEADER_BYTES)));
     let units = units(shared, run, &slice);
-    let block = |of, offset, what: &str, numbered| {
+    let block = |of, offset, what: &str, block_id| {
         let part = DamagedPart::Block(shared.geometry.position(run.segment, offset));
-        FailedCheck { part, of, offset, what: what.to_owned(), numbered }
+        FailedCheck { part, of, offset, what: what.to_owned(), block_id }
     };
     let sound = header.as_ref().and_then(|header| header.as_ref().ok());
     if let Some(Err(what)) = &header {
-        let first = rebuild::of_segment(run.segment, &units);
-        bad.push(block(0, 0, what, first.map(|numbered| (GroupKind::Append, numbered))));
+        let first = rebuild::infer_first_id(run.segment, &units);
+        bad.push(block(0, 0, what, first.map(|block_id| (GroupKind::Append, block_id))));
     }
     for (at, unit) in units.iter().enumerate().filter(|(_, unit)| unit.block.is_none()) {
-        let numbered = numbered(&units, at, sound).map(|numbered| (unit.kind, numbered));
-        bad.push(block(unit.of, unit.offset, "a group block is missing", numbered));
+        let block_id = rebuild::infer_id(&units, at, sound).map(|block_id| (unit.kind, block_id));
+        bad.push(block(unit.next_frame, unit.offset, "a group block is missing", block_id));
     }
     let mut chain = run.chain;
     for (of, (id, entry)) in run.frames.iter().enumerate() {
         let (_, offset) = shared.geometry.place(entry.position);
         if let Err(what) = check(&slice(offset, offset + u64::from(entry.bytes)), *id, entry, chain) {
-            bad.push(FailedCheck { part: DamagedPart::Frame(*id), of, offset, what, numbered: None });
+            bad.push(FailedCheck { part: DamagedPart::Frame(*id), of, offset, what, block_id: None });
         }
         chain = entry.chain;
     }
@@ -201,7 +201,7 @@ fn units(shared: &Shared, run: &ScrubRun, slice: &dyn Fn(u64, u64) -> Bytes) -> 
             let block = GroupBlock::decode(&slice(offset, offset + UNIT_BYTES), position);
             let kind = if offset + UNIT_BYTES == frame { GroupKind::Append } else { GroupKind::Cut };
             let block = block.filter(|block| block.kind == kind);
-            units.push(Unit { offset, of, kind, block });
+            units.push(Unit { offset, next_frame: of, kind, block });
         }
         at = frame + span(entry.bytes as usize);
     }
@@ -220,7 +220,7 @@ fn confirm(shared: &Shared, run: &ScrubRun, bad: Vec<FailedCheck>) -> Vec<BadPar
     let state = shared.state.lock();
     let file = segment_path(&shared.directory, run.segment);
     let report = |bad: FailedCheck| {
-        let rebuilt = bad.numbered.and_then(|numbered| rebuilt(&state, run, &bad, numbered));
+        let rebuilt = bad.block_id.and_then(|block_id| rebuilt(&state, run, &bad, block_id));
         let error = match bad.part {
             DamagedPart::Frame(log_id) => {
                 StorageError::DamagedFrame { file: file.clone(), offset: bad.offset, log_id, what: bad.what }
@@ -236,18 +236,18 @@ fn rebuilt(
     state: &JournalState,
     run: &ScrubRun,
     bad: &FailedCheck,
-    (kind, numbered): (GroupKind, (u64, u64)),
+    (kind, block_id): (GroupKind, BlockId),
 ) -> Option<Rebuilt> {
     let (before, _) = run.frames[bad.of];
     let bytes = match run.start.filter(|_| bad.offset == 0) {
         Some(start) => {
             let segment_bytes = state.geometry.segment_bytes;
-            let (first_group, epoch) = numbered;
+            let (first_group, epoch) = block_id;
             let header = SegmentHeader { number: run.segment, segment_bytes, first_group, epoch, start };
             // Only the first sector, so that the attest block's copy survives.
             header.encode()[..SECTOR_BYTES as usize].to_vec()
         }
-        None => rebuild::block(state, kind, bad.offset, before.index, numbered)?.encode().to_vec(),
+        None => rebuild::block(state, kind, bad.offset, before.index, block_id)?.encode().to_vec(),
     };
     Some(Rebuilt { before, segment: run.segment, offset: bad.offset, bytes })
 }

@@ -10,8 +10,8 @@
 //!
 //! # Locking
 //!
-//! Decoding may read many pages from disk, and the consensus needs `head` to see the applied state. So `head` is
-//! released during decoding. This is safe because:
+//! `head` is the lock over the applied state and the staged batches. The consensus needs it often, and decoding may read
+//! many pages from disk. So `head` is released during decoding. This is safe because:
 //! - only `apply` advances the applied state, on one thread at a time and in log order;
 //! - staging or dropping a batch needs the batch lock, which decoding holds throughout;
 //! - pages are read as of the applied txn id. A checkpoint never passes that id, and drops a version only after writing

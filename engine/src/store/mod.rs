@@ -14,6 +14,7 @@
 //! | `apply` | staged batches, and applying committed frames |
 //! | `versions` | which content of a page each reader sees |
 //! | `data_file`, `page_tables`, `eviction`, `damage` | verified reads and writes of pages |
+//! | `copy_out` | frames and raw pages for peers and backups |
 //! | `new_file` | fills and verifies a data file during a restore or seeding |
 //! | `meta`, `slots` | `node.meta`, and the two-slot file that holds it |
 //! | `marks` | finds the frame that follows a txn id |
@@ -44,6 +45,7 @@
 //! single batch may exceed it.
 
 mod apply;
+mod copy_out;
 pub mod damage;
 mod data_file;
 mod eviction;

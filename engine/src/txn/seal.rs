@@ -9,8 +9,8 @@
 //!
 //! # Compaction
 //!
-//! A single used page at the end of the file prevents truncating the free pages before it. So while more than 1/32 of
-//! the used pages (plus [`FREE_PAGES`]) are free, each batch visits a few leaves and moves their pages down.
+//! A single used page at the end of the file prevents truncating the free pages before it. So while the free pages
+//! exceed 1/32 of the used pages plus [`FREE_PAGES`], each batch visits a few leaves and moves their pages down.
 //!
 //! - Moves are ordinary page changes in the batch's record, so followers, readers, recovery and backups need no special
 //!   case. The position is kept only in the leader's memory, and resets after a restart or a failover.

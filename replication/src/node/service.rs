@@ -1,6 +1,6 @@
 //! The gRPC service that peers call.
 //!
-//! Every message is checked before it reaches the core, and a rejected message changes nothing:
+//! Every message is checked before it reaches the core, and a rejected message changes neither the log nor the vote:
 //! - The envelope must name this cluster and this node.
 //! - A leader's message must carry that leader's own vote.
 //! - The term must be plausible, because an adopted vote is permanent.

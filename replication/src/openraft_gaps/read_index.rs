@@ -51,7 +51,7 @@ struct PeerProbes {
     /// Whether a task is probing the peer.
     asking: bool,
     /// The newest round whose probe the peer accepted.
-    taken: Option<Round>,
+    accepted: Option<Round>,
     /// The newest vote that the peer rejected because it knows a later one.
     refused: Option<RaftVote>,
 }
@@ -117,7 +117,7 @@ impl<P: Probe> Rounds<P> {
         for id in peers {
             let asked = state.nodes.entry(id).or_default();
             // A probe for a later round counts for this one too.
-            let newest = [asked.wanted.map(|(wanted, _)| wanted), asked.taken];
+            let newest = [asked.wanted.map(|(wanted, _)| wanted), asked.accepted];
             if newest.iter().flatten().any(|(_, number)| *number >= round.1) {
                 continue;
             }
@@ -145,15 +145,15 @@ impl<P: Probe> Rounds<P> {
         if state.nodes.values().any(|asked| asked.refused == Some(vote)) {
             return Some(Err(Deposed));
         }
-        let took = |id: &u64| {
-            let taken = state.nodes.get(id).and_then(|asked| asked.taken);
-            *id == self.this || taken.is_some_and(|(of, newest)| of == vote && newest >= number)
+        let accepts = |id: &u64| {
+            let accepted = state.nodes.get(id).and_then(|asked| asked.accepted);
+            *id == self.this || accepted.is_some_and(|(of, newest)| of == vote && newest >= number)
         };
-        let quorum = |voters: &BTreeSet<u64>| voters.iter().filter(|id| took(id)).count() > voters.len() / 2;
+        let quorum = |voters: &BTreeSet<u64>| voters.iter().filter(|id| accepts(id)).count() > voters.len() / 2;
         if !voter_sets.iter().all(quorum) {
             return None;
         }
-        state.spare = voter_sets.iter().flatten().copied().filter(|id| !took(id)).collect();
+        state.spare = voter_sets.iter().flatten().copied().filter(|id| !accepts(id)).collect();
         Some(Ok(()))
     }
 
@@ -168,16 +168,17 @@ impl<P: Probe> Rounds<P> {
 
     async fn ask(self: Arc<Self>, id: u64) {
         while let Some(round) = self.next(id) {
-            let took = timeout(self.answer_limit, self.peers.accepts_leader(RaftId(id), round.0)).await.ok().flatten();
-            let Some(took) = took else {
+            let accepts =
+                timeout(self.answer_limit, self.peers.accepts_leader(RaftId(id), round.0)).await.ok().flatten();
+            let Some(accepts) = accepts else {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };
             {
                 let mut state = self.state.lock();
                 let asked = state.nodes.get_mut(&id).expect("`probe` added the peer");
-                if took {
-                    asked.taken = Some(round);
+                if accepts {
+                    asked.accepted = Some(round);
                 } else {
                     asked.refused = Some(round.0);
                 }

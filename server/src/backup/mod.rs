@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `targets` | backup locations, and their names in the node's configuration |
 //! | `object` | the backup store for S3-compatible buckets |
-//! | `runs` | executes one run at a time, and keeps its status |
+//! | `runs` | executes one backup (a *run*) at a time, and keeps its status |
 //! | `schedule` | decides when a scheduled backup is due, and which node takes it |
 //! | `hold` | pins the journal for the next backup |
 //! | `describe` | converts the engine's types to protocol messages |

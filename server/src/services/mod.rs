@@ -20,6 +20,8 @@
 //! 4. For a new service, also add it to [`routes`] and to `HEALTH_NAMES` in `health.rs`. If it serves application data,
 //!    add it to `DATA_SERVICES` in `admission.rs`.
 //! 5. Add a method to the `client` crate, a command to `cli/` if operators need one, and a test to `server/tests/`.
+//!
+//! A call between nodes goes into `raft.proto` instead, and is served by `replication/src/node/service.rs`.
 
 pub(crate) mod admission;
 mod backup;

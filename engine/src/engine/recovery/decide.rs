@@ -1,7 +1,7 @@
 //! The decision table of recovery.
 //!
 //! Opening a directory (`engine/open.rs`) observes the checkpoint and target in `node.meta`, and the extent of the
-//! journal. [`decide`] maps them to one action, such as finishing an interrupted checkpoint, or to a kind of damage.
+//! journal. [`decide`] maps them to one action, such as replaying over an interrupted checkpoint, or to a kind of damage.
 
 use calamus_disk::ids::{LogId, LogIndex};
 
@@ -121,7 +121,7 @@ pub enum DirectoryDamage {
 /// | journal end < target | damaged: journal ends early |
 /// | a chain value does not fit | damaged: other history |
 /// | target = checkpoint | clean, to max(checkpoint, min(committed, journal end)) |
-/// | target > checkpoint | finish the checkpoint, to max(target, min(committed, journal end)) |
+/// | target > checkpoint | replay over the interrupted checkpoint, to max(target, min(committed, journal end)) |
 #[must_use]
 pub fn decide(observed: &Observed) -> Decision {
     let Observed { checkpoint, target, journal_start, journal_end, committed, .. } = *observed;

@@ -1,5 +1,7 @@
 //! Page allocation, with bitmaps at fixed positions in the data file.
 //!
+//! A *group* is the pages that one bitmap covers. A *run* is a sequence of consecutive pages.
+//!
 //! Invariants:
 //! - A run lies within one group, and the lowest free run is chosen. The file grows only if no group has space, by
 //!   exactly the missing pages (plus a bitmap page at the start of a group).

@@ -31,7 +31,7 @@ use crate::cli::{Exit, Failure};
 
 /// The version of the file format.
 const FORMAT: u32 = 1;
-/// The maximum, because the command may be repeated at any later time.
+/// The longest lifetime that a session can have, because the command may be repeated at any later time.
 const TTL: Duration = Duration::from_secs(30 * 86_400);
 /// The failure reason for an expired session.
 const GONE: &str = "no_such_session";
@@ -83,11 +83,12 @@ pub(super) async fn run(
     };
     let file = SessionFile { path, data, what };
     let _lock = file.lock()?;
-    let (saved, answer) = file.load(&client)?.unzip();
-    let unanswered = saved.as_ref().and_then(|session| session.unanswered().into_iter().next());
+    let (saved, saved_answer) = file.load(&client)?.unzip();
+    let unanswered = saved.as_ref().and_then(|saved| saved.unanswered().into_iter().next());
     let ((session, pending), answer) = match (saved, unanswered) {
-        (Some(session), Some(pending)) if pending.request().as_ref() == Some(txn.request()) => {
-            ((session, pending), answer.flatten())
+        // The same command runs again, and may already have its answer in the file.
+        (Some(saved), Some(pending)) if pending.request().as_ref() == Some(txn.request()) => {
+            ((saved, pending), saved_answer.flatten())
         }
         (_, Some(_)) => {
             let why = "its outcome is unknown, and its result would be lost";
