@@ -50,6 +50,8 @@ struct SessionClient {
     number: usize,
     session: u64,
     rng: StdRng,
+    /// The term in which the last attempt was sent, if this node led.
+    sent_in: Option<Term>,
     /// Delayed copies.
     late: Arc<Mutex<Vec<JoinHandle<()>>>>,
     reported: SessionReport,
@@ -104,8 +106,8 @@ impl SessionClient {
         let named = request.session.expect("of a session");
         let mut lost = false;
         loop {
-            let term = self.consensus.leadership().borrow().leading();
-            let forwarded = term.filter(|_| self.rng.random());
+            self.sent_in = self.consensus.leadership().borrow().leading();
+            let forwarded = self.sent_in.filter(|_| self.rng.random());
             if forwarded.is_some() && self.rng.random_bool(0.3) {
                 // The network duplicates a forwarded copy.
                 self.come_late(request, forwarded);
@@ -145,9 +147,10 @@ impl SessionClient {
                 }
                 None => self.reported.not_committed += 1,
             }
-            if self.rng.random_bool(0.1) {
-                // Long after the answer.
-                self.come_late(&request, self.consensus.leadership().borrow().leading());
+            // A duplicate arrives long after the answer. It names its original term, which may have ended by now. The
+            // last transaction always gets one, because no later floor protects it.
+            if self.sent_in.is_some() && (sequence == TXNS_EACH || self.rng.random_bool(0.1)) {
+                self.come_late(&request, self.sent_in);
             }
         }
         self.reported
@@ -204,6 +207,7 @@ async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize)
                 number,
                 session: 0,
                 rng: StdRng::seed_from_u64(seed * 1000 + number as u64),
+                sent_in: None,
                 late: Arc::clone(&late),
                 reported: SessionReport::default(),
             };
