@@ -1,11 +1,40 @@
-//! The `calamus` binary. All code lives in the library so that tests can use it.
+//! The `calamus` binary and its allocator. All other code lives in the library so that tests can use it.
 
+use std::ffi::{c_int, c_long};
 use std::process::ExitCode;
 
 // A request makes many small allocations; the system's allocator takes a tenth of a busy node's time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// `mi_option_purge_delay` of `mimalloc.h`: the milliseconds until free memory goes back to the kernel.
+const PURGE_DELAY: c_int = 15;
+
+// The `mimalloc` crate links these functions, but does not expose them.
+#[expect(unsafe_code, reason = "the options of the allocator have no safe interface")]
+unsafe extern "C" {
+    fn mi_option_set(option: c_int, value: c_long);
+    #[cfg(test)]
+    fn mi_option_get(option: c_int) -> c_long;
+}
+
 fn main() -> ExitCode {
+    // Each checkpoint frees memory that the next writes need again. After the default of a second, the kernel would
+    // take it back and zero it again, which costs a tenth of the rate of large puts.
+    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+        #[expect(unsafe_code, reason = "as above")]
+        // SAFETY: the option exists, and no other thread runs yet.
+        unsafe {
+            mi_option_set(PURGE_DELAY, 10_000);
+        }
+    }
     calamus_server::cli::main()
+}
+
+#[test]
+#[expect(unsafe_code, reason = "as above")]
+fn the_option_number_is_that_of_the_purge_delay() {
+    let expected = std::env::var("MIMALLOC_PURGE_DELAY").map_or(1000, |text| text.parse().unwrap());
+    // SAFETY: no thread sets an option.
+    assert_eq!(unsafe { mi_option_get(PURGE_DELAY) }, expected);
 }
