@@ -70,7 +70,7 @@ impl Discovery {
                 let Some(discovery) = discovery.upgrade() else { return };
                 let scope = discovery.routing().start_probe(&address);
                 let answers = match scope {
-                    // The node is no longer avoided, so there is nothing to probe.
+                    // The node is no longer avoided or known, so there is nothing to probe.
                     None => true,
                     Some(Avoided::ByAll) => {
                         let (address, answer) = discovery.probe(address.clone()).await;

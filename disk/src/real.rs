@@ -13,9 +13,9 @@
 //! | 4 KiB | 74 to 129 us | 126 to 137 us |
 //! | 1 MiB | 0.6 ms | 1.5 ms |
 //!
-//! Offset, length and memory must be aligned, so the bytes are copied once into an aligned buffer. Cached reads stay
-//! coherent, because the kernel invalidates the written range. If a file system rejects direct I/O, cached I/O is used
-//! instead.
+//! Offset, length and memory must be aligned, so bytes other than zeros are copied once into an aligned buffer. Cached
+//! reads stay coherent, because the kernel invalidates the written range. If a file system rejects direct I/O, cached
+//! I/O is used instead.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Error, ErrorKind, IoSlice};
