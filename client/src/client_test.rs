@@ -284,7 +284,14 @@ async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone()
     let client = Client::connect([first], kept.clone()).await.unwrap();
     client.txn(put()).await.unwrap();
     assert_eq!(fakes[1].txns(), 1);
-    // A damaged file is an error only if no address is given.
+}
+
+#[tokio::test]
+async fn a_damaged_topology_file_is_an_error_only_if_no_address_is_given() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("topology.json");
+    let kept = Options { topology_file: Some(file.clone()), ..options() };
+    let fakes = cluster(2);
     std::fs::write(&file, "{").unwrap();
     let none: [String; 0] = [];
     assert!(matches!(Client::connect(none, kept.clone()).await, Err(ConnectError::Topology(_))));

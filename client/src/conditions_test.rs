@@ -100,7 +100,9 @@ async fn a_topology_file_knows_its_cluster() {
     let fakes = cluster(1);
     let kept = Options { topology_file: Some(file.clone()), ..options() };
     connect(&fakes, kept.clone()).await.put("t", "k", "v").await.unwrap();
-    // A file in the released format.
+    // A file in the released format. It is another file, because a client saves its own in the background.
+    let file = dir.path().join("released-topology.json");
+    let kept = Options { topology_file: Some(file.clone()), ..options() };
     let old = format!(
         r#"{{"format":1,"cluster_id":"cluster-1","nodes":[{{"name":"n1","address":"{}","voter":true}}],"leader":null}}"#,
         fakes[0].address
@@ -112,8 +114,8 @@ async fn a_topology_file_knows_its_cluster() {
     for word in ["topology.json", "cluster-1", "cluster-2", "remove"] {
         assert!(error.contains(word), "{error}");
     }
-    std::fs::remove_file(&file).unwrap();
-    connect(&fakes, kept).await.put("t", "k", "v").await.unwrap();
+    let file = dir.path().join("new-topology.json");
+    connect(&fakes, Options { topology_file: Some(file.clone()), ..options() }).await.put("t", "k", "v").await.unwrap();
     assert_eq!(Topology::load(&file).unwrap().unwrap().cluster_id, "cluster-2");
 }
 

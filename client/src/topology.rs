@@ -93,8 +93,8 @@ impl Topology {
     pub fn save(&self, path: &Path) -> Result<(), TopologyError> {
         let failed = |doing| move |source| TopologyError::Io { path: path.to_owned(), doing, source };
         let mut name = path.file_name().unwrap_or_default().to_owned();
-        // Processes may share the file, so each uses its own temporary name.
-        name.push(format!(".{}.new", std::process::id()));
+        // Processes, and clients within one, may share the file, so each save has its own temporary name.
+        name.push(format!(".{:016x}.new", rand::random::<u64>()));
         let temporary = path.with_file_name(name);
         let text = serde_json::to_vec_pretty(self).expect("strings and booleans encode");
         let mut file = File::create(&temporary).map_err(failed("create a temporary file"))?;
@@ -119,6 +119,19 @@ mod tests {
             assert_eq!(Topology::load(&path).unwrap(), Some(topology));
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn clients_of_one_process_may_save_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("topology.json");
+        let topology = Topology::new("c1".into(), vec![], None);
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| (0..20).for_each(|_| topology.save(&path).unwrap()));
+            }
+        });
+        assert_eq!(Topology::load(&path).unwrap(), Some(topology));
     }
 
     #[test]
