@@ -170,6 +170,12 @@ impl RealFile {
         StorageError::io(&self.path, offset, operation, error)
     }
 
+    /// A handle for direct writes, unless this one is read-only or the path now names another file.
+    fn reopen_direct(&self) -> Option<DirectFile> {
+        let direct = if self.may_write { DirectFile::open(&self.path) } else { None };
+        direct.filter(|direct| same_file(&direct.file, &self.file))
+    }
+
     /// Handles the result of a punch. Writes zeros if the file system does not support holes.
     fn write_unless_punched(&self, offset: u64, length: u64, punched: Result<(), Errno>) -> Result<(), StorageError> {
         match punched {
@@ -242,11 +248,7 @@ impl DiskFile for RealFile {
     /// Falls back to cached writes if the path now names another file. A read-only handle also falls back, and then
     /// fails.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        let open = || {
-            let direct = if self.may_write { DirectFile::open(&self.path) } else { None };
-            direct.filter(|direct| same_file(&direct.file, &self.file))
-        };
-        if let Some(direct) = self.write_past_cache.get_or_init(open)
+        if let Some(direct) = self.write_past_cache.get_or_init(|| self.reopen_direct())
             && direct.write_at(&[IoSlice::new(bytes)], offset).map_err(|error| self.failed(offset, "write", &error))?
         {
             return Ok(());
@@ -288,7 +290,7 @@ impl DiskFile for RealFile {
     /// so after zeroing in 1 MiB pieces every journal sync would write back 1 MiB.
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         let mut done = 0;
-        if let (Some(direct), Some(aligned)) = (DirectFile::open(&self.path), aligned_zeros()) {
+        if let (Some(direct), Some(aligned)) = (self.reopen_direct(), aligned_zeros()) {
             while done < length {
                 let (piece, at) = (&aligned[..(length - done).min(CALL_BYTES as u64) as usize], offset + done);
                 let write = || direct.write(piece, at).map_err(|error| self.failed(at, "write", &error));

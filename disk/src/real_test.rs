@@ -95,3 +95,18 @@ fn an_error_has_its_offset_and_is_not_retried() {
     assert_eq!((at, error.kind()), (7, ErrorKind::WriteZero));
     assert_eq!(read_fully(&mut [0; 10], 0, |_, _| Ok(0)).expect("the end"), 0);
 }
+
+#[test]
+fn zeros_reach_neither_a_read_only_file_nor_a_file_that_took_over_the_name() {
+    let temp = tempfile::tempdir().unwrap();
+    let (path, ones) = (temp.path().join("file"), vec![1; BLOCK]);
+    std::fs::write(&path, &ones).unwrap();
+    assert!(RealDisk.open(&path, OpenMode::Read).unwrap().write_zeros(0, BLOCK_BYTES).is_err());
+    assert_eq!(std::fs::read(&path).unwrap(), ones);
+    let file = RealDisk.open(&path, OpenMode::WriteBlocks).unwrap();
+    std::fs::rename(&path, temp.path().join("moved")).unwrap();
+    std::fs::write(&path, &ones).unwrap();
+    file.write_zeros(0, BLOCK_BYTES).unwrap();
+    assert_eq!(std::fs::read(&path).unwrap(), ones);
+    assert_eq!(std::fs::read(temp.path().join("moved")).unwrap(), [0; BLOCK]);
+}
