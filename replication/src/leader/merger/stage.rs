@@ -47,6 +47,8 @@ struct BatchTxn {
     result_bytes: usize,
     /// The session and sequence number, if any.
     copy: Option<SessionTxn>,
+    /// The session's permission, if this copy was executed.
+    permit: Option<Permit>,
     /// Whether this repeats the answer to an earlier copy.
     repeated: bool,
 }
@@ -55,7 +57,7 @@ impl BatchTxn {
     /// A read-only transaction without a session.
     fn unchanged(waiting: Waiting, answer: Answer) -> Self {
         let result_bytes = answer.as_ref().map_or(0, Message::encoded_len);
-        Self { waiting, answer, changed: false, result_bytes, copy: None, repeated: false }
+        Self { waiting, answer, changed: false, result_bytes, copy: None, permit: None, repeated: false }
     }
 }
 
@@ -270,7 +272,7 @@ impl Worker {
         if !changes {
             self.remember(permit.as_ref(), &answer);
         }
-        answers.push(BatchTxn { waiting, answer, changed: changes, result_bytes, copy, repeated: false });
+        answers.push(BatchTxn { waiting, answer, changed: changes, result_bytes, copy, permit, repeated: false });
         None
     }
 
@@ -297,7 +299,8 @@ impl Worker {
         }
         let answer = Err(error.into_error());
         self.remember(permit, &answer);
-        answers.push(BatchTxn { copy: permit.map(|permit| permit.copy), ..BatchTxn::unchanged(waiting, answer) });
+        let (copy, permit) = (permit.map(|permit| permit.copy), permit.copied());
+        answers.push(BatchTxn { copy, permit, ..BatchTxn::unchanged(waiting, answer) });
         None
     }
 
@@ -386,7 +389,7 @@ impl Worker {
             }
             Err(error) => {
                 self.forget_batch(&answers);
-                fail(answers, &batch_fault(error));
+                self.fail(answers, batch_fault(error));
             }
         }
     }
@@ -398,11 +401,21 @@ impl Worker {
         self.sessions.forget(first.filter_map(|ran| ran.copy));
     }
 
+    /// Fails every transaction of a batch that could not be sealed. A final error is remembered, so that a duplicate
+    /// does not run after the client was told that nothing was committed.
+    fn fail(&mut self, answers: BatchAnswers, error: TxnError) {
+        let answer = Err(error);
+        for ran in answers.ran {
+            self.remember(ran.permit.as_ref(), &answer);
+            let _ = ran.waiting.reply.send(answer.clone());
+        }
+    }
+
     /// Holds the read-only answers for confirmation, and returns the others.
     fn hold_unchanged(&mut self, saw: Option<BatchNumber>, answers: BatchAnswers) -> Vec<(Reply, TxnResponse)> {
         let (mut changed, mut unchanged, mut held_bytes) = (Vec::new(), Vec::new(), 0);
         let skip_confirmation = self.options.fail_points().is_set("failed_guard_from_staged_state");
-        for BatchTxn { waiting, answer, changed: has_changed, result_bytes, copy, repeated } in answers.ran {
+        for BatchTxn { waiting, answer, changed: has_changed, result_bytes, copy, repeated, .. } in answers.ran {
             match answer {
                 Ok(response) if has_changed => changed.push((waiting.reply, response)),
                 answer if skip_confirmation => drop(waiting.reply.send(answer)),
@@ -439,13 +452,6 @@ fn table_run_error(error: TableError) -> RunError {
 
 fn table_fault(error: TableError) -> TxnError {
     table_run_error(error).into_error()
-}
-
-/// Fails every transaction of a batch that could not be sealed.
-fn fail(answers: BatchAnswers, error: &TxnError) {
-    for ran in answers.ran {
-        let _ = ran.waiting.reply.send(Err(error.clone()));
-    }
 }
 
 /// A space shortage on this node or in the quorum, with the error for the transactions that it excludes.

@@ -10,6 +10,7 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{CreateTree, Operation, Put, TxnRequest};
 use tokio::sync::oneshot;
 
+use super::session_rig_test::SessionRig;
 use super::stage::{BatchAnswers, RunsOn};
 use super::test_consensus::TestConsensus;
 use super::worker::{Counters, Worker};
@@ -161,4 +162,30 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
     assert_eq!((before.await.unwrap().unwrap().txn_id, after.await.unwrap().unwrap().txn_id), (1, 2));
     assert_eq!(worker.one_by_one, 0);
     assert!(inbox.try_reserve(1 << 20), "the whole queue capacity was released");
+}
+
+/// The client takes the rejection as final, so a duplicate must not run, even if it would fit by then.
+#[tokio::test]
+async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
+    let rig = SessionRig::new().await;
+    rig.merger.stop().await;
+    let (engine, inbox) = (rig.consensus.engine.clone(), Arc::new(Inbox::new(1 << 20)));
+    let mut worker = Worker::new(engine.clone(), rig.consensus.clone(), options(), inbox.clone(), Arc::default());
+    let request = rig.of(1, 1, txn((0..400).map(|number| create(&format!("{number:0200}"))).collect()));
+    let bytes = validate(&request, &options().limits).unwrap();
+    let execute = |worker: &mut Worker| {
+        let (mut batch, mut answers) = (engine.begin_batch().unwrap(), BatchAnswers::default());
+        let (reply, outcome) = oneshot::channel();
+        assert!(inbox.try_reserve(bytes));
+        worker.sessions.begin_batch(&batch);
+        let waiting = Waiting { request: request.clone(), term: None, bytes, reply };
+        assert!(worker.execute(&mut batch, waiting, RunsOn::BlockingThread, &mut answers).is_none());
+        (batch, answers, outcome)
+    };
+    let (mut batch, answers, outcome) = execute(&mut worker);
+    assert!(!batch.is_empty());
+    batch.limit_record(64 << 10);
+    worker.propose(Term(1), batch, answers);
+    is_too_large(&outcome.await.unwrap());
+    assert!(execute(&mut worker).0.is_empty(), "the duplicate ran");
 }
