@@ -166,7 +166,8 @@ impl Bench {
     fn measure(&self, row: &Row) -> Result<BTreeMap<Rival, Measured>> {
         let mut rounds: BTreeMap<Rival, Vec<Measured>> = BTreeMap::new();
         for round in 0..self.args.rounds {
-            for rival in &self.rivals {
+            // Rotate which engine runs first, so that leftover background work affects all equally.
+            for rival in self.rivals.iter().cycle().skip(round as usize).take(self.rivals.len()) {
                 let measured = self.window(row, *rival, round)?;
                 if self.args.json {
                     let (row, rival) = (row.name, rival.name());

@@ -1,11 +1,13 @@
 //! Groups the documents of the input into batches.
 
 use std::collections::VecDeque;
+use std::io;
 
 use bytes::Bytes;
 
 use super::document::Form;
 use super::keys::{Keys, LastSeen};
+use super::spill::{Merge, Runs};
 use super::window::{self, Window};
 use crate::cli::data::input::{Diagnosis, Documents, InputError, TextOffset};
 
@@ -87,15 +89,19 @@ pub(super) struct Batches {
     end: TextOffset,
     /// The offset from which documents are sorted, and the memory for that in bytes.
     sorting: Option<(u64, u64)>,
-    /// The rest of the current window, and the error that ended it.
-    sorted: VecDeque<Result<Batch, InputError>>,
+    /// The rest of the current window.
+    sorted: VecDeque<Batch>,
+    /// The merge that yields the next windows.
+    merge: Option<Merge>,
+    /// The error that ended the input. It is reported after all earlier documents.
+    failure: Option<InputError>,
 }
 
 impl Batches {
     pub fn new(documents: Documents, form: Form, limits: Limits, keys: Keys, loaded: u64) -> Batches {
         assert!(limits.documents > 0, "a batch must hold at least one document");
-        let (end, sorting, sorted) = Default::default();
-        Batches { documents, form, limits, keys, number: 0, kept: None, ended: false, loaded, end, sorting, sorted }
+        let (number, kept, ended, end, sorting, sorted, merge, failure) = Default::default();
+        Batches { documents, form, limits, keys, number, kept, ended, loaded, end, sorting, sorted, merge, failure }
     }
 
     /// Sets whether a large input is sorted: see [`window`].
@@ -146,20 +152,53 @@ impl Batches {
         Ok(Some(batch))
     }
 
-    /// The next batch of the current window. Reads a new window of `memory` bytes if necessary.
+    /// The next batch of the current window. Starts a new window of `memory` bytes if necessary.
     fn next_sorted(&mut self, memory: u64) -> Result<Option<Batch>, InputError> {
         if self.sorted.is_empty() {
-            let (mut window, mut failure) = (Window::after(self.end), None);
-            while window.memory_bytes() < memory && failure.is_none() {
-                match self.next_in_file() {
-                    Ok(Some(batch)) => window.add(batch),
-                    Ok(None) => break,
-                    Err(error) => failure = Some(error),
+            let window = self.next_window(memory).map_err(|error| InputError::Io {
+                line: self.end.lines + 1,
+                error: io::Error::new(error.kind(), format!("a temporary file of the sort: {error}")),
+            })?;
+            self.sorted = window.into_batches(self.limits).into();
+        }
+        self.sorted.pop_front().map(Ok).or_else(|| self.failure.take().map(Err)).transpose()
+    }
+
+    /// The next piece of the merge, or else the next window of the input. It is empty at the end.
+    fn next_window(&mut self, memory: u64) -> io::Result<Window> {
+        loop {
+            if let Some(merge) = &mut self.merge
+                && let Some(piece) = merge.next_piece(memory as usize / 16)?
+            {
+                return Ok(piece);
+            }
+            self.merge = None;
+            let (mut runs, mut end) = (Runs::default(), self.end);
+            loop {
+                let window = self.read_window(end, memory);
+                let more = window.memory_bytes() >= memory && Runs::would_help(&window);
+                if !more && runs.is_empty() {
+                    return Ok(window);
+                }
+                end = window.end;
+                if !runs.add(window, more) {
+                    break;
                 }
             }
-            self.sorted = window.into_batches(self.limits).into_iter().map(Ok).chain(failure.map(Err)).collect();
+            self.merge = Some(runs.merge(self.end, end)?);
         }
-        self.sorted.pop_front().transpose()
+    }
+
+    fn read_window(&mut self, start: TextOffset, memory: u64) -> Window {
+        let mut window = Window::after(start);
+        while window.memory_bytes() < memory && self.failure.is_none() {
+            match self.next_in_file() {
+                Ok(Some(batch)) => window.add(batch),
+                Ok(None) => break,
+                Err(error) => self.failure = Some(error),
+            }
+        }
+        window
     }
 
     /// The next consecutive documents.
@@ -214,27 +253,37 @@ mod tests {
         std::iter::from_fn(|| batches.next_batch().unwrap()).collect()
     }
 
-    #[test]
-    fn sorting_keeps_the_order_of_each_key_and_loads_all_before_a_bad_batch() {
+    /// Loads 12,050 lines with 3,001 keys and a bad line. Returns how often the position moved after the unsorted start.
+    fn sort_and_check(memory: u64) -> usize {
         let text: String = (0..12_050).map(|line| format!("{{\"id\":{}}}\n", line * 7_919 % 3_001)).collect();
         let mut batches = open(format!("{text}bad\n").as_bytes(), 100, 1 << 20);
-        batches.sorting = Some((2_000, 1 << 20));
-        let (mut lines, mut seen, mut end) = (Vec::new(), std::collections::HashMap::new(), 0);
+        batches.sorting = Some((2_000, memory));
+        let (mut lines, mut seen, mut ends) = (Vec::new(), std::collections::HashMap::new(), Vec::new());
         while let Ok(batch) = batches.next_batch() {
             let batch = batch.expect("the bad line is reported");
-            assert_eq!(batch.documents.len(), 100);
             for document in batch.documents {
+                assert_eq!(document.value, format!("{{\"id\":{}}}", (document.line - 1) * 7_919 % 3_001));
                 if let Some((line, number)) = seen.insert(document.key, (document.line, batch.number)) {
                     assert!(line < document.line && (number == batch.number || number < batch.after));
                 }
                 lines.push(document.line);
             }
-            end = batch.end.lines;
+            let end = batch.end.lines;
             assert_eq!(lines.iter().filter(|line| **line <= end).count() as u64, end, "the position skips no line");
+            ends.push(end);
         }
         assert!(lines[..200].is_sorted() && !lines.is_sorted());
         lines.sort_unstable();
-        assert_eq!((lines, end), ((1..=12_000).collect(), 12_000));
+        assert_eq!((lines, ends.last()), ((1..=12_000).collect(), Some(&12_000)));
+        ends.dedup();
+        ends.len() - 2
+    }
+
+    #[test]
+    fn sorting_keeps_the_order_of_each_key_and_loads_all_before_a_bad_batch() {
+        assert_eq!(sort_and_check(1_200 << 10), 2, "windows with many equal keys are not merged");
+        assert_eq!(sort_and_check(256 << 10), 1, "eight windows are merged");
+        assert_eq!(sort_and_check(64 << 10), 2, "a merge takes at most 16 of the 30 windows");
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod keys;
 mod load_test;
 mod position;
 mod send;
+mod spill;
 mod summary;
 mod window;
 

@@ -19,8 +19,8 @@ const NEIGHBOURS: usize = 1024;
 /// Consecutive documents of the file.
 pub(super) struct Window {
     start: TextOffset,
-    end: TextOffset,
-    documents: Vec<Document>,
+    pub end: TextOffset,
+    pub documents: Vec<Document>,
     bytes: u64,
 }
 
@@ -33,6 +33,11 @@ impl Window {
         self.end = batch.end;
         self.bytes += batch.bytes;
         self.documents.extend(batch.documents);
+    }
+
+    pub fn push(&mut self, document: Document) {
+        self.bytes += document.bytes();
+        self.documents.push(document);
     }
 
     pub fn memory_bytes(&self) -> u64 {
