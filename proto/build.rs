@@ -5,13 +5,17 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 5] = [
+const FILES: [&str; 6] = [
     "calamus/v1/kv.proto",
     "calamus/v1/watch.proto",
     "calamus/v1/cluster.proto",
     "calamus/v1/backup.proto",
+    "calamus/v1/auth.proto",
     "calamus/raft/v1/raft.proto",
 ];
+
+/// The messages that hold a secret. `lib.rs` gives them a `Debug` that omits it.
+const SECRETS: [&str; 3] = [".calamus.v1.SignInRequest", ".calamus.v1.SignInResponse", ".calamus.v1.NewPassword"];
 
 /// The calls that were added to a service after version 0.1.0: generated file, name and request type. They get a default
 /// body, so that older implementations of the service still compile. No other call may have the same request type, and a
@@ -30,7 +34,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // For the reflection service.
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".").codec_path("crate::codec::FittedCodec").compile_fds(descriptors)?;
+    let builder = tonic_prost_build::configure().bytes(".").skip_debug(SECRETS);
+    builder.codec_path("crate::codec::FittedCodec").compile_fds(descriptors)?;
 
     for (file, call, request) in ADDED_CALLS {
         let code = with_default_body(fs::read_to_string(out.join(file))?, call, request);

@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use calamus_client::{Change, Client, Options, ReadFrom, Txn, WatchFrom};
+use calamus_client::{Change, Client, Credentials, Options, ReadFrom, Txn, WatchFrom};
 use calamus_harness::serve::SERVE;
 use calamus_harness::{Cluster, LIMIT, Plan};
 use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::change_access_request::Change as AccessChange;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{Consistency, GetRequest, NodeStatus, Operation, Put, Role, TxnRequest};
+use calamus_proto::v1::{
+    AccessRole, Consistency, GetRequest, Grant, NewPassword, NodeStatus, Operation, Put, Role, TxnRequest, UserChange,
+};
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
@@ -33,6 +36,8 @@ pub const TREE: &str = "bench";
 pub struct Calamus {
     pub cluster: Cluster,
     pub client: Client,
+    /// The identity of the load, and its client.
+    user: (Credentials, Client),
     connections: RwLock<Arc<Connections>>,
 }
 
@@ -57,10 +62,19 @@ impl Calamus {
 
     /// Starts the planned nodes and waits until all are voters.
     pub async fn form(plan: Plan) -> anyhow::Result<Calamus> {
+        Calamus::form_with(plan, false).await
+    }
+
+    /// With `tls`, access control is on, and the load has a user with a password and one grant.
+    pub async fn form_with(plan: Plan, tls: bool) -> anyhow::Result<Calamus> {
         let mut cluster = Cluster::new(plan)?;
+        if tls {
+            cluster.secure()?;
+        }
         cluster.form().await?;
         let client = cluster.client(Options::default()).await?;
-        let calamus = Calamus { cluster, client, connections: RwLock::default() };
+        let user = if tls { add_user(&cluster, &client).await? } else { (Credentials::default(), client.clone()) };
+        let calamus = Calamus { cluster, client, user, connections: RwLock::default() };
         calamus.refresh().await?;
         Ok(calamus)
     }
@@ -70,10 +84,10 @@ impl Calamus {
         let statuses = self.client.cluster().status(true).await?.members;
         let leader =
             statuses.iter().find(|status| status.role() == Role::Leader).context("the cluster has no leader")?;
-        let leader = connect(&leader.address, LEADER_CONNECTIONS).await?;
+        let leader = connect_as(&self.user.0, &leader.address, LEADER_CONNECTIONS).await?;
         let mut all = Vec::new();
         for status in &statuses {
-            all.extend(connect(&status.address, NODE_CONNECTIONS).await?);
+            all.extend(connect_as(&self.user.0, &status.address, NODE_CONNECTIONS).await?);
         }
         *self.connections.write().expect("the lock is not poisoned") = Arc::new(Connections { leader, all });
         Ok(())
@@ -81,7 +95,7 @@ impl Calamus {
 
     /// A target whose clients all share one [`Client`] with the default options.
     pub fn shared(&self) -> Arc<SharedClient> {
-        Arc::new(SharedClient(self.client.clone()))
+        Arc::new(SharedClient(self.user.1.clone()))
     }
 
     /// Each node's own view.
@@ -120,8 +134,29 @@ impl Calamus {
     }
 }
 
+async fn add_user(cluster: &Cluster, admin: &Client) -> anyhow::Result<(Credentials, Client)> {
+    let (name, text) = (TREE.to_owned(), format!("{:032x}", rand::random::<u128>()));
+    let credentials = Credentials::from_dir(cluster.certs())?.with_password(&name, &text);
+    let grants = vec![Grant { read: true, write: true, tree: name.clone(), ..Grant::default() }];
+    let role = AccessRole { name: name.clone(), grants, ..AccessRole::default() };
+    let user = UserChange {
+        add_roles: vec![name.clone()],
+        name,
+        password: Some(NewPassword { text }),
+        ..UserChange::default()
+    };
+    for change in [AccessChange::Grant(role), AccessChange::AddUser(user)] {
+        admin.cluster().change_access(change).await?;
+    }
+    Ok((credentials.clone(), Client::connect_as(cluster.addresses(), Options::default(), credentials).await?))
+}
+
 /// Opens connections to Calamus or etcd with the same flow-control windows as the client crate.
 pub async fn connect(address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
+    connect_as(&Credentials::default(), address, count).await
+}
+
+async fn connect_as(credentials: &Credentials, address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
     let mut channels = Vec::new();
     for _ in 0..count {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
@@ -129,7 +164,9 @@ pub async fn connect(address: &str, count: usize) -> anyhow::Result<Vec<Channel>
             .tcp_nodelay(true)
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20);
-        channels.push(endpoint.connect().await.with_context(|| format!("cannot connect to {address}"))?);
+        channels.push(
+            credentials.dialer().connect(endpoint).await.with_context(|| format!("cannot connect to {address}"))?,
+        );
     }
     Ok(channels)
 }
@@ -152,14 +189,17 @@ pub fn get_request(key: Bytes) -> GetRequest {
 
 impl Target for Calamus {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
-        kv(self.leader_channel(client)).txn(put_request(key, value)).await?;
+        let channel = self.leader_channel(client);
+        let request = self.user.0.request(&channel, put_request(key, value)).await?;
+        kv(channel).txn(request).await?;
         Ok(())
     }
 
     async fn get(&self, client: usize, key: Bytes) -> anyhow::Result<Option<usize>> {
         let connections = self.connections();
         let channel = connections.all[client % connections.all.len()].clone();
-        let answer = kv(channel).get(get_request(key)).await?.into_inner();
+        let request = self.user.0.request(&channel, get_request(key)).await?;
+        let answer = kv(channel).get(request).await?.into_inner();
         Ok(answer.entry.map(|entry| entry.value.len()))
     }
 }

@@ -12,10 +12,10 @@ use crate::connections::Connection;
 use crate::outcome::{ReadError, TxnError};
 use crate::retry::AttemptError;
 
-/// Cluster status and membership. Like a transaction, a change is committed, not committed or unknown.
+/// Cluster status, membership and users. Like a transaction, a change is committed, not committed or unknown.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    client: Client,
+    pub(crate) client: Client,
 }
 
 impl Client {
@@ -42,7 +42,8 @@ impl Cluster {
     /// If that node does not answer.
     pub async fn status_of(&self, address: &str) -> Result<StatusResponse, ReadError> {
         let request = StatusRequest { all_nodes: false };
-        self.once(address, |node| async move { node.cluster().status(request).await }).await
+        self.once(address, |node| async move { node.cluster().status(node.request_to_any_cluster(request)).await })
+            .await
     }
 
     /// Adds a node. Retried after an unknown outcome, because adding the same raft id twice changes nothing.
@@ -116,7 +117,9 @@ impl Cluster {
     /// If that node does not answer, or rejects the source.
     pub async fn seed_from(&self, address: &str, from: &str) -> Result<(), ReadError> {
         let request = SeedFromRequest { from: from.to_owned() };
-        self.once(address, |node| async move { node.cluster().seed_from(request).await }).await.map(drop)
+        self.once(address, |node| async move { node.cluster().seed_from(node.request_to_any_cluster(request)).await })
+            .await
+            .map(drop)
     }
 
     /// Calls one node, without retrying.

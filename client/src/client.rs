@@ -12,6 +12,7 @@ use tonic::Code;
 
 use crate::calls::{IfUnknown, Tries, txn_error};
 use crate::connections::Connection;
+use crate::credentials::Credentials;
 use crate::discovery::{ConnectError, Discovery};
 use crate::outcome::{Committed, Failure, TxnError};
 use crate::retry::Backoff;
@@ -126,7 +127,22 @@ impl Client {
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Client, ConnectError> {
-        Client::connect_and_report(endpoints, options, Waiting::log).await
+        Client::connect_as(endpoints, options, Credentials::default()).await
+    }
+
+    /// Like [`Client::connect`], with TLS and a certificate or password.
+    ///
+    /// # Errors
+    /// As [`Client::connect`], and at once if the credentials are refused: see [`ConnectError::is_refusal`].
+    ///
+    /// # Panics
+    /// As [`Client::connect`].
+    pub async fn connect_as<E: Into<String>>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        credentials: Credentials,
+    ) -> Result<Client, ConnectError> {
+        Client::connect_as_and_report(endpoints, options, credentials, Waiting::log).await
     }
 
     /// Like [`Client::connect`], but reports why calls wait to a callback instead of the log. The client invokes
@@ -139,14 +155,30 @@ impl Client {
     /// As [`Client::connect`].
     pub async fn connect_and_report<E: Into<String>>(
         endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        waiting: impl Fn(&Waiting) + Send + Sync + 'static,
+    ) -> Result<Client, ConnectError> {
+        Client::connect_as_and_report(endpoints, options, Credentials::default(), waiting).await
+    }
+
+    /// Combines [`Client::connect_as`] and [`Client::connect_and_report`].
+    ///
+    /// # Errors
+    /// As [`Client::connect_as`].
+    ///
+    /// # Panics
+    /// As [`Client::connect`].
+    pub async fn connect_as_and_report<E: Into<String>>(
+        endpoints: impl IntoIterator<Item = E>,
         mut options: Options,
+        credentials: Credentials,
         waiting: impl Fn(&Waiting) + Send + Sync + 'static,
     ) -> Result<Client, ConnectError> {
         for limit in [&mut options.deadline, &mut options.attempt_timeout, &mut options.connect_timeout] {
             *limit = (*limit).min(MAX_TIMEOUT);
         }
         let seeds = endpoints.into_iter().map(Into::into).collect();
-        let discovery = Discovery::start(seeds, &options, Diagnostics::new(waiting)).await?;
+        let discovery = Discovery::start(seeds, &options, credentials, Diagnostics::new(waiting)).await?;
         Ok(Client { discovery, options: Arc::new(options), open_stream: OpenStream::IfConcurrent })
     }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::ranges_client::RangesClient;
@@ -18,7 +19,8 @@ use tonic::codegen::Service;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::retry::AttemptError;
+use crate::credentials::Credentials;
+use crate::retry::{AttemptError, BAD_TOKEN};
 use crate::txn_stream::{Multiplexer, StreamFailures};
 
 /// The interval and timeout of the pings that detect a hung or partitioned node. A fully loaded node still responds in
@@ -49,7 +51,25 @@ struct Link {
     /// Cloned by each scan that runs on the channel.
     scans: Arc<()>,
     multiplexer: Multiplexer,
-    cluster: Arc<OnceLock<MetadataValue<Ascii>>>,
+    caller: Arc<Caller>,
+}
+
+/// What a client says about itself in every request.
+#[derive(Debug)]
+struct Caller {
+    cluster: OnceLock<MetadataValue<Ascii>>,
+    credentials: Credentials,
+}
+
+impl Caller {
+    fn request<T>(&self, message: T, names_cluster: bool) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(cluster) = self.cluster.get().filter(|_| names_cluster) {
+            request.metadata_mut().insert(CLUSTER_METADATA, cluster.clone());
+        }
+        self.credentials.attach_token(&mut request);
+        request
+    }
 }
 
 /// Counts a scan towards [`SHARED_SCANS`] until it is dropped.
@@ -85,23 +105,24 @@ impl Connection {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
+    pub fn auth(&self) -> AuthClient<Channel> {
+        AuthClient::new(self.0.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
     /// Wraps a message in a request that names this client's cluster, once the cluster is known.
     pub fn request<T>(&self, message: T) -> Request<T> {
-        request_to(message, self.0.cluster.get())
+        self.0.caller.request(message, true)
+    }
+
+    /// As [`Self::request`], but names no cluster.
+    pub fn request_to_any_cluster<T>(&self, message: T) -> Request<T> {
+        self.0.caller.request(message, false)
     }
 }
 
 /// Whether the runtime that drove a connection has shut down. Synchronous programs often create a runtime per call.
 fn has_lost_its_runtime(mut channel: Channel) -> bool {
     poll_fn(|context| channel.poll_ready(context)).now_or_never().is_some_and(|ready| ready.is_err())
-}
-
-fn request_to<T>(message: T, cluster: Option<&MetadataValue<Ascii>>) -> Request<T> {
-    let mut request = Request::new(message);
-    if let Some(cluster) = cluster {
-        request.metadata_mut().insert(CLUSTER_METADATA, cluster.clone());
-    }
-    request
 }
 
 /// The connections of a client, by address.
@@ -112,37 +133,50 @@ pub(crate) struct Pool {
     next: AtomicUsize,
     stream_failures: StreamFailures,
     open: Mutex<HashMap<String, Vec<Slot>>>,
-    cluster: Arc<OnceLock<MetadataValue<Ascii>>>,
+    caller: Arc<Caller>,
 }
 
 impl Pool {
     /// # Panics
     /// If `per_node` is 0.
-    pub fn new(connect_timeout: Duration, per_node: usize) -> Pool {
+    pub fn new(connect_timeout: Duration, per_node: usize, credentials: Credentials) -> Pool {
         assert!(per_node > 0, "a node needs at least one connection");
-        let (next, open, cluster) = (AtomicUsize::new(0), Mutex::default(), Arc::default());
-        Pool { connect_timeout, per_node, next, stream_failures: Arc::default(), open, cluster }
+        let (next, open) = (AtomicUsize::new(0), Mutex::default());
+        let caller = Arc::new(Caller { cluster: OnceLock::new(), credentials });
+        Pool { connect_timeout, per_node, next, stream_failures: Arc::default(), open, caller }
+    }
+
+    pub fn credentials(&self) -> &Credentials {
+        &self.caller.credentials
     }
 
     /// Names this cluster in all later requests. Only the first call has an effect.
     pub fn bind_to(&self, cluster_id: &str) {
         if let Ok(value) = cluster_id.parse() {
-            let _ = self.cluster.set(value);
+            let _ = self.caller.cluster.set(value);
         }
     }
 
     /// Returns a connection to HOST:PORT. Concurrent callers share one connection attempt.
     pub async fn connect(&self, address: &str) -> Result<Connection, AttemptError> {
-        let node = self.connect_once(address).await?;
-        if !has_lost_its_runtime(node.0.channel.clone()) {
-            return Ok(node);
+        let mut node = self.connect_once(address).await?;
+        if has_lost_its_runtime(node.0.channel.clone()) {
+            self.evict(&node);
+            node = self.connect_once(address).await?;
         }
-        self.evict(&node);
-        self.connect_once(address).await
+        self.sign_in(&node.0.channel, address).await.map_err(|error| self.evict_if_broken(&node, error))?;
+        Ok(node)
     }
 
-    /// Returns a connection if all connections to HOST:PORT are open already.
+    async fn sign_in(&self, channel: &Channel, address: &str) -> Result<(), AttemptError> {
+        self.credentials().sign_in_if_due(channel).await.map_err(|status| AttemptError::of_sign_in(&status, address))
+    }
+
+    /// Returns a connection if all connections to HOST:PORT are open already, and no sign-in is due.
     pub fn connected(&self, address: &str) -> Option<Connection> {
+        if !self.credentials().is_fresh() {
+            return None;
+        }
         let node = {
             let open = self.open.lock().expect("no panic while held");
             let slots = open.get(address).filter(|slots| slots.iter().all(|slot| slot.initialized()))?;
@@ -159,9 +193,9 @@ impl Pool {
             slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].clone()
         };
         let connect = || async {
-            let (channel, cluster) = (self.dial(address).await?, self.cluster.clone());
+            let (channel, caller) = (self.dial(address).await?, self.caller.clone());
             let (scans, multiplexer) = (Arc::default(), Multiplexer::new(self.stream_failures.clone()));
-            Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, cluster })))
+            Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, caller })))
         };
         slot.get_or_try_init(connect).await.cloned()
     }
@@ -185,12 +219,14 @@ impl Pool {
     /// Opens a dedicated connection for a watch, which the application may consume arbitrarily slowly. It closes with
     /// the stream.
     pub async fn for_watch(&self, address: &str) -> Result<WatchClient<Channel>, AttemptError> {
-        Ok(WatchClient::new(self.dial(address).await?).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        let channel = self.dial(address).await?;
+        self.sign_in(&channel, address).await?;
+        Ok(WatchClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     /// As [`Connection::request`].
     pub fn request<T>(&self, message: T) -> Request<T> {
-        request_to(message, self.cluster.get())
+        self.caller.request(message, true)
     }
 
     async fn dial(&self, address: &str) -> Result<Channel, AttemptError> {
@@ -205,13 +241,21 @@ impl Pool {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES);
         // Connect eagerly, so that a connection failure proves that nothing was sent.
-        endpoint.connect().await.map_err(|e| AttemptError::unreachable(address, &e))
+        self.credentials().dialer().connect(endpoint).await.map_err(|e| AttemptError::unreachable(address, &e))
     }
 
     /// Evicts the connection if `error` shows that it is broken, and returns `error`.
     pub fn evict_if_broken(&self, node: &Connection, error: AttemptError) -> AttemptError {
         if error.broken {
             self.evict(node);
+        }
+        self.forget_bad_token(error)
+    }
+
+    /// Makes the next attempt sign in again if `error` rejects the token, and returns `error`.
+    pub fn forget_bad_token(&self, error: AttemptError) -> AttemptError {
+        if error.failure.reason == BAD_TOKEN {
+            self.credentials().forget_token();
         }
         error
     }

@@ -7,18 +7,21 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use calamus_proto::ROUTING_METADATA;
 use calamus_proto::v1::{NodeStatus, StatusRequest, StatusResponse};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::SeedableRng;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::metadata::MetadataValue;
 
 use crate::client::{Options, ReadFrom};
 use crate::connections::Pool;
+use crate::credentials::Credentials;
 use crate::dns;
 use crate::endpoint::{Endpoint, EndpointError};
-use crate::retry::AttemptError;
+use crate::retry::{AttemptError, REFUSED};
 use crate::routing::{Avoided, Purpose, Routing};
 use crate::topology::{KnownNode, Topology, TopologyError};
 use crate::waiting::Diagnostics;
@@ -57,14 +60,36 @@ pub enum ConnectError {
     /// The topology file belongs to another cluster, or it is damaged and no address was given.
     #[error(transparent)]
     Topology(#[from] TopologyError),
-    /// None of the nodes answered in time.
-    #[error("no node answered within {} ms: {}", waited.as_millis(), tried.join("; "))]
+    /// None of the nodes answered in time, or the credentials do not fit: see [`ConnectError::is_refusal`].
+    #[error("{}", describe_failures(*waited, tried))]
     Unreachable {
         /// How long the client tried.
         waited: Duration,
         /// For each address, why it did not answer.
         tried: Vec<String>,
     },
+}
+
+impl ConnectError {
+    /// Whether a node rejected the client's credentials, or the client rejected a node's certificate.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, ConnectError::Unreachable { tried, .. } if refusal(tried).is_some())
+    }
+}
+
+/// The address and the cause of the first refusal among failed probes.
+fn refusal(tried: &[String]) -> Option<(&str, &str)> {
+    tried
+        .iter()
+        .find_map(|one| one.split_once(": ").and_then(|(address, why)| Some((address, why.strip_prefix(REFUSED)?))))
+}
+
+fn describe_failures(waited: Duration, tried: &[String]) -> String {
+    match refusal(tried) {
+        Some((address, why)) => format!("{address}: {why}"),
+        None => format!("no node answered within {} ms: {}", waited.as_millis(), tried.join("; ")),
+    }
 }
 
 impl From<EndpointError> for ConnectError {
@@ -90,6 +115,7 @@ impl Discovery {
     pub async fn start(
         seeds: Vec<String>,
         options: &Options,
+        credentials: Credentials,
         diagnostics: Diagnostics,
     ) -> Result<Arc<Discovery>, ConnectError> {
         let lists = seeds.iter().map(|seed| Endpoint::list(seed)).collect::<Result<Vec<_>, _>>()?;
@@ -107,7 +133,7 @@ impl Discovery {
             return Err(ConnectError::NoEndpoints);
         }
         let discovery = Arc::new(Discovery {
-            pool: Pool::new(options.connect_timeout, options.connections_per_node),
+            pool: Pool::new(options.connect_timeout, options.connections_per_node, credentials),
             diagnostics,
             starting_watches: Arc::default(),
             hedged_reads: Semaphore::new(MAX_HEDGED_READS),
@@ -136,7 +162,7 @@ impl Discovery {
                 return Err(error.into());
             }
             let wait = options.backoff.wait(failures, &mut rng);
-            if begun.elapsed() + wait >= options.deadline {
+            if begun.elapsed() + wait >= options.deadline || refusal(&tried).is_some() {
                 return Err(ConnectError::Unreachable { waited: begun.elapsed(), tried });
             }
             sleep(wait).await;
@@ -321,7 +347,9 @@ impl Discovery {
             Ok(node) => node?,
             Err(elapsed) => return Err(AttemptError::unreachable(address, &elapsed)),
         };
-        let error = match timeout_at(end, node.cluster().status(StatusRequest { all_nodes })).await {
+        let mut request = node.request_to_any_cluster(StatusRequest { all_nodes });
+        request.metadata_mut().insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+        let error = match timeout_at(end, node.cluster().status(request)).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => AttemptError::of(&status, address),
             // A new connection may reach another node, through a load balancer or a name with several addresses.

@@ -93,7 +93,11 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Endpoint, EndpointError> {
         let text = text.trim_matches(is_padding);
-        parse(text).map(Endpoint).map_err(|what| EndpointError { endpoint: text.to_owned(), what })
+        parse(text).map(Endpoint).map_err(|what| {
+            // The text before an `@` may hold a password.
+            let endpoint = text.rsplit_once('@').map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
+            EndpointError { endpoint, what }
+        })
     }
 }
 
@@ -103,7 +107,7 @@ fn parse(text: &str) -> Result<String, &'static str> {
         Some((scheme, rest)) => match scheme.to_ascii_lowercase().as_str() {
             "http" | "grpc" | "tcp" => rest,
             "https" | "grpcs" | "tls" => {
-                return Err("nodes do not support TLS; omit https:// and use a plaintext port");
+                return Err("omit the scheme; TLS is chosen by giving certificates (--certs)");
             }
             _ => return Err("remove the scheme before the host"),
         },
@@ -116,7 +120,7 @@ fn parse(text: &str) -> Result<String, &'static str> {
         return Err("remove the text that follows the port");
     }
     if address.contains('@') {
-        return Err("nodes have no users; remove everything up to the @");
+        return Err("an address names no users; remove everything up to the @, and use --user");
     }
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),

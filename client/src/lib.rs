@@ -14,21 +14,24 @@
 // Modules, from the API down to the network:
 //
 // client, tree, txn, outcome, key_range, scan, delete, session/, watch/    the API for applications
-// admin                      cluster status and membership
+// admin, access              cluster status and membership, users and roles
 // raw, compat                hidden: the API on generated messages, and deprecated methods
 // calls, retry, waiting      the retry loop, error classification and backoff, diagnosis of slow calls
 // discovery, health, dns     finding the members and the leader, probing avoided nodes
 // routing, topology          which node to call next, the file of known nodes
 // txn_stream                 many concurrent calls on one stream
 // connections, endpoint      the connection pool, address parsing
+// credentials                TLS, signing in, renewing the token
 
 #![allow(clippy::result_large_err, reason = "an error is built once per failed network call")]
 
+mod access;
 mod admin;
 mod calls;
 mod client;
 mod compat;
 mod connections;
+mod credentials;
 mod delete;
 mod discovery;
 mod dns;
@@ -63,7 +66,9 @@ mod txn_stream_test;
 pub use admin::Cluster;
 /// The generated protocol messages. Applications do not need them; the `admin` calls take and return them.
 pub use calamus_proto::v1 as proto;
+pub use calamus_tls::{FileError as TlsFileError, Files as TlsFiles};
 pub use client::{Client, Options, ReadFrom};
+pub use credentials::Credentials;
 pub use delete::RangeDelete;
 pub use discovery::ConnectError;
 pub use endpoint::{Endpoint, EndpointError};

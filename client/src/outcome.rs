@@ -158,7 +158,9 @@ impl Failure {
     /// The broad class of the failure.
     pub fn kind(&self) -> FailureKind {
         match self.code {
-            Code::InvalidArgument | Code::OutOfRange | Code::PermissionDenied => FailureKind::InvalidRequest,
+            Code::InvalidArgument | Code::OutOfRange | Code::PermissionDenied | Code::Unauthenticated => {
+                FailureKind::InvalidRequest
+            }
             Code::NotFound => FailureKind::NotFound,
             Code::AlreadyExists | Code::FailedPrecondition => FailureKind::Conflict,
             Code::ResourceExhausted => FailureKind::Exhausted,

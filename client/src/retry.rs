@@ -47,6 +47,15 @@ pub(crate) const UNREACHABLE: &str = "unreachable";
 /// Failure reason: the node belongs to another cluster and did nothing.
 pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
 
+/// Failure reason: the token has expired or was ended. A new one may work.
+pub(crate) const BAD_TOKEN: &str = "bad_token";
+
+/// Failure reason: the node does not accept the certificate. A new connection may present a renewed one.
+const BAD_CERTIFICATE: &str = "bad_certificate";
+
+/// Begins the cause of a failure that only other credentials can mend.
+pub(crate) const REFUSED: &str = "refused: ";
+
 /// Failure reasons: the session or its stored result is gone. The outcome is unknown, and retrying cannot help.
 pub(crate) const GONE: [&str; 2] = ["no_such_session", "sequence_answered"];
 
@@ -72,6 +81,12 @@ impl AttemptError {
         let message = format!("node {node} cannot be reached: {cause}");
         let failure = Failure::new(UNREACHABLE, message, Code::Unavailable).at(node);
         AttemptError { failure, cause, unknown: false, retryable: true, leader: None, broken: true }
+    }
+
+    /// Signing in failed, so the call itself was not sent.
+    pub fn of_sign_in(status: &Status, node: &str) -> AttemptError {
+        let error = AttemptError::of(status, node);
+        if error.unknown { AttemptError::unreachable(node, &io::Error::other(error.cause)) } else { error }
     }
 
     /// Every known address belongs to another cluster, so nothing was sent.
@@ -101,7 +116,8 @@ impl AttemptError {
             return AttemptError::without_detail(status, node);
         };
         let message = if detail.message.is_empty() { status.message().to_owned() } else { detail.message };
-        let cause = message.clone();
+        let is_refusal = status.code() == Code::Unauthenticated && detail.reason != BAD_TOKEN;
+        let cause = if is_refusal { format!("{REFUSED}{message}") } else { message.clone() };
         let failure = Failure::new(&detail.reason, message, status.code()).at(node);
         // An outcome class from a newer version counts as unknown.
         let unknown = detail.outcome != OutcomeClass::NotCommitted as i32;
@@ -109,7 +125,7 @@ impl AttemptError {
         // Another address may lead to this client's cluster.
         let elsewhere = detail.reason == OTHER_CLUSTER;
         let retryable = detail.retryable || elsewhere || (unknown && !GONE.contains(&detail.reason.as_str()));
-        AttemptError { failure, cause, unknown, retryable, leader, broken: false }
+        AttemptError { failure, cause, unknown, retryable, leader, broken: detail.reason == BAD_CERTIFICATE }
     }
 
     fn without_detail(status: &Status, node: &str) -> AttemptError {
@@ -153,6 +169,9 @@ fn is_other_protocol(status: &Status) -> bool {
 /// Explains briefly why connecting failed.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     for error in sources(Some(error)) {
+        if error.is::<calamus_tls::Rejected>() {
+            return format!("{REFUSED}{error}");
+        }
         if let Some(error) = error.downcast_ref::<io::Error>() {
             return match error.kind() {
                 io::ErrorKind::ConnectionRefused => "connection refused: nothing listens there".to_owned(),

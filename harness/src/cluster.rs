@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use calamus_client::{Client, Options};
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::{Consistency, Entry, FreezeRequest, NodeStatus, Role};
+use calamus_tls::Dialer;
 use futures::future::join_all;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -60,6 +61,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     links: Option<ProxyMesh>,
     controlled_disks: bool,
+    pub(crate) dialer: Dialer,
     /// Declared after `nodes`, so that the processes are gone before their files.
     home: TempDir,
 }
@@ -82,7 +84,8 @@ impl Cluster {
     /// If the directory cannot be created or there is no free port.
     pub fn new(plan: Plan) -> Result<Cluster> {
         let home = temporary_home(plan.within.as_deref())?;
-        let mut cluster = Cluster { plan, nodes: Vec::new(), links: None, controlled_disks: false, home };
+        let mut cluster =
+            Cluster { plan, nodes: Vec::new(), links: None, controlled_disks: false, dialer: Dialer::default(), home };
         for _ in 0..cluster.plan.nodes {
             cluster.add_node()?;
         }
@@ -112,7 +115,8 @@ impl Cluster {
         self.first_start(0, None, &[])?;
         self.ready(0).await?;
         (1..self.nodes.len()).try_for_each(|node| self.rejoin(node, 0))?;
-        self.redundant().await.map(drop)
+        self.redundant().await?;
+        if self.dialer.is_secure() { self.enable_access_control().await } else { Ok(()) }
     }
 
     /// All nodes, running or not.
@@ -177,7 +181,7 @@ impl Cluster {
     /// # Errors
     /// If no node responds.
     pub async fn client(&self, options: Options) -> Result<Client> {
-        Client::connect(self.addresses(), options).await.context("cannot connect to the cluster")
+        Client::connect_as(self.addresses(), options, self.credentials()).await.context("cannot connect to the cluster")
     }
 }
 
@@ -209,7 +213,11 @@ impl Cluster {
         if self.controlled_disks {
             node.control_disk()?;
         }
+        node.call_with(&self.dialer)?;
         self.nodes.push(node);
+        if self.dialer.is_secure() {
+            self.certify_node(self.nodes.len() - 1)?;
+        }
         Ok(self.nodes.len() - 1)
     }
 

@@ -12,6 +12,7 @@
 //! | [`serve`] | the command line of a node |
 //! | [`Node`] | one node: its address, files, process and disk faults |
 //! | [`Cluster`] | forms a cluster, kills and restarts its nodes, and verifies it at the end |
+//! | [`secure`] | gives a cluster certificates and access control |
 //! | [`etcd`] | an etcd cluster, for comparisons |
 //!
 //! The harness knows a node only by its command line, its gRPC services and its files, so it can run any release.
@@ -24,10 +25,11 @@ mod node;
 pub mod ports;
 pub mod process;
 pub mod proxy;
+pub mod secure;
 pub mod serve;
 mod wait;
 
 pub use cluster::{Cluster, Plan, caught_up};
 pub use error::{Context, Error, Result};
-pub use node::{DiskFault, Node, in_time, lazy_channel, node_status};
+pub use node::{DiskFault, Node, in_time, lazy_channel, lazy_channel_with, node_status};
 pub use wait::{LIMIT, Wait};

@@ -8,6 +8,7 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Consistency, Entry, NodeStatus, ScanRequest, StatusRequest};
+use calamus_tls::Dialer;
 use rustix::process::Signal;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -95,6 +96,11 @@ impl Node {
     /// A connection to this node. It reconnects after a restart.
     pub fn channel(&self) -> Channel {
         self.channel.clone()
+    }
+
+    pub(crate) fn call_with(&mut self, dialer: &Dialer) -> Result<()> {
+        self.channel = lazy_channel_with(dialer, &self.address, STATUS_TIMEOUT)?;
+        Ok(())
     }
 
     /// The node's process, from its start until it is killed or terminated.
@@ -260,8 +266,16 @@ impl Node {
 /// # Errors
 /// If `address` is not HOST:PORT.
 pub fn lazy_channel(address: &str, connect_timeout: Duration) -> Result<Channel> {
+    lazy_channel_with(&Dialer::default(), address, connect_timeout)
+}
+
+/// As [`lazy_channel`], with TLS if the dialer has it.
+///
+/// # Errors
+/// If `address` is not HOST:PORT.
+pub fn lazy_channel_with(dialer: &Dialer, address: &str, connect_timeout: Duration) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).context(address)?;
-    Ok(endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy())
+    Ok(dialer.connect_lazy(endpoint.connect_timeout(connect_timeout).tcp_nodelay(true)))
 }
 
 /// Requests a node's own status. Returns `None` on an error or a timeout.

@@ -11,11 +11,22 @@
 
 mod codec;
 
-/// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster` and `Backup`.
+/// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster`, `Backup` and `Auth`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");
 }
+
+macro_rules! debug_without_secret {
+    ($($message:ident),*) => {$(
+        impl std::fmt::Debug for v1::$message {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($message)).finish_non_exhaustive()
+            }
+        }
+    )*};
+}
+debug_without_secret!(SignInRequest, SignInResponse, NewPassword);
 
 impl From<&v1::ReadPoint> for v1::SeenTxn {
     /// The newest transaction that was visible to a read.
@@ -68,6 +79,12 @@ pub const ERROR_DETAIL_METADATA: &str = "calamus-error-bin";
 /// The optional metadata key for the id of the cluster that a call is meant for, as in `NodeStatus`. A node of another
 /// cluster rejects the call with the reason `other_cluster`.
 pub const CLUSTER_METADATA: &str = "calamus-cluster";
+
+/// The metadata key for a token from `Auth.SignIn`. Its value is `Bearer TOKEN`.
+pub const TOKEN_METADATA: &str = "authorization";
+
+/// The metadata key that marks a `Cluster.Status` call as a search for the leader, which every user may make.
+pub const ROUTING_METADATA: &str = "calamus-routing";
 
 /// The largest message that nodes and clients send and accept: a transaction of 16 MiB plus its envelope.
 pub const MAX_MESSAGE_BYTES: usize = (16 << 20) + (1 << 20);

@@ -103,6 +103,26 @@ pub mod reason {
         SESSION_FULL = "session_full";
         /// The session limit was reached.
         TOO_MANY_SESSIONS = "too_many_sessions";
+        /// The connection has no TLS, and the node or the call requires it.
+        TLS_REQUIRED = "tls_required";
+        /// The caller's certificate has expired, or no trusted authority has signed it.
+        BAD_CERTIFICATE = "bad_certificate";
+        /// The caller presented neither a certificate nor a token.
+        NOT_SIGNED_IN = "not_signed_in";
+        /// The caller's certificate names a user who does not exist.
+        UNKNOWN_USER = "unknown_user";
+        /// The token is malformed, has expired, or was ended by a change of its user.
+        BAD_TOKEN = "bad_token";
+        /// The name or the password is wrong.
+        BAD_CREDENTIALS = "bad_credentials";
+        /// Too many sign-ins of this name or from this address have failed.
+        SLOW_DOWN = "slow_down";
+        /// The user lacks a right.
+        PERMISSION_DENIED = "permission_denied";
+        /// Only a node may make this call.
+        NOT_A_NODE = "not_a_node";
+        /// The caller's address or user has reached a limit.
+        CLIENT_LIMIT = "client_limit";
         /// Another node reported a reason that this version does not know.
         OTHER = "other";
     }

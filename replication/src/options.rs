@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::replica::FailPoints;
+use calamus_tls::Dialer;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
 use crate::leader::merger::MergerOptions;
@@ -154,7 +155,7 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
     .validate()
 }
 
-/// Addresses that override or supplement the membership.
+/// How to reach the other nodes: with or without TLS, and at addresses that override or supplement the membership.
 ///
 /// Overrides are for tests, which put a relay between two nodes to slow down or break that link. They apply to every
 /// connection that this node opens to a named peer, and do not affect advertised addresses.
@@ -162,13 +163,20 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
 pub struct Reach {
     overrides: Arc<BTreeMap<String, String>>,
     pub(crate) members_at: Vec<String>,
+    pub(crate) dialer: Dialer,
 }
 
 impl Reach {
     /// Takes a map from node names to the addresses (`host:port`) to use instead of the advertised ones.
     #[must_use]
     pub fn new(overrides: BTreeMap<String, String>) -> Self {
-        Self { overrides: Arc::new(overrides), members_at: Vec::new() }
+        Self { overrides: Arc::new(overrides), ..Self::default() }
+    }
+
+    /// Opens every connection to another node with this dialer.
+    #[must_use]
+    pub fn with_dialer(self, dialer: Dialer) -> Self {
+        Self { dialer, ..self }
     }
 
     /// Adds addresses (`host:port`) at which to look for other members. They are needed when all nodes have moved.

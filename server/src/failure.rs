@@ -58,6 +58,12 @@ impl Failure {
     }
 }
 
+impl From<calamus_tls::FileError> for Failure {
+    fn from(error: calamus_tls::FileError) -> Failure {
+        Failure::new(format!("cannot use {}", error.path.display()), error.why, error.next)
+    }
+}
+
 impl std::error::Error for Failure {}
 
 impl fmt::Display for Failure {

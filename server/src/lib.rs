@@ -6,6 +6,7 @@
 //! serve       the life of one node: start, background tasks, shutdown. Read this first
 //!
 //! services/   the gRPC services on top of `calamus_replication::Node`, and how to add a call
+//! access/     who calls, what they may do, and the audit log
 //! watch/      streams of committed changes
 //! backup/     backup targets, runs and schedules
 //! seeding     the preferred source for seeding this node
@@ -18,8 +19,9 @@
 //! ```
 //!
 //! `cli` uses all other modules, and none uses `cli`. `serve` uses `startup` and `services`, which do not use each
-//! other. `services` uses `backup` and `watch`.
+//! other. `services` uses `access`, `backup` and `watch`.
 
+mod access;
 pub mod backup;
 pub mod cli;
 mod compat;

@@ -1,7 +1,7 @@
 //! The life of one node, from start to shutdown: `calamus serve`.
 //!
 //! Start:
-//! 1. Tie the process to its parent and read the configuration.
+//! 1. Tie the process to its parent and read the configuration and the certificates.
 //! 2. Open the directory and bind the socket ([`crate::startup`]).
 //! 3. Start the consensus and the gRPC server.
 //! 4. On the first start, bootstrap or join a cluster.
@@ -25,10 +25,12 @@ use calamus_engine::replica::Engine;
 use calamus_proto::v1::{Aim, TransferRequest};
 use calamus_replication::leader::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
+use calamus_tls::Dialer;
 use tokio::sync::oneshot;
 use tonic::transport::Server;
 use tracing::{error, info, warn};
 
+use crate::access::{Access, Audit, certificates};
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::backup::{hold, schedule};
@@ -40,7 +42,10 @@ use crate::peer::{self, address, clock};
 use crate::process::signals::ShutdownSignals;
 use crate::process::{output, parent, restart};
 use crate::seeding::SeedPreference;
-use crate::services::admission::{self, Admission, Connections};
+use crate::services::admission::Admission;
+use crate::services::connections::{self, Connections};
+use crate::services::handshake::{self, Handshakes};
+use crate::services::limits::Limits;
 use crate::services::shortcut::Shortcut;
 use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
@@ -65,6 +70,9 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The maximum size of an incoming HTTP/2 frame. The default of 16 KiB splits large values and batches into many
 /// frames, each with its own overhead.
 const FRAME_BYTES: u32 = 256 << 10;
+
+const EXPOSED: &str = "this node listens beyond loopback and takes connections without TLS: any host that reaches its \
+                       port can read and change all data; see docs/operations/security.md";
 
 /// Runs a node until it receives a shutdown signal.
 pub fn run(config: &NodeConfig, gate: FaultGate) -> Result<(), Failure> {
@@ -103,14 +111,19 @@ async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
 
 async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownSignals) -> Result<(), Failure> {
     let began = Instant::now();
-    let files = admission::raise_limit();
+    let files = connections::raise_limit();
     let settings = Settings::read(config.config.as_deref())?;
+    let tls = certificates::load(config)?;
+    let dialer = certificates::dialer(tls.as_ref(), config);
+    peer::act_as(dialer.clone().into());
+    let audit = Audit::open(&config.security, tls.is_some())?;
     let disk = faults::from_environment(gate)?;
     let opened = tokio::select! {
         opened = Box::pin(startup::open_with(config, disk)) => opened?,
         _ = signals.next() => return Ok(()),
     };
     let Opened { disk, engine, listening, first_start } = opened;
+    certificates::check(tls.as_ref(), &engine, config).inspect_err(|_| engine.close())?;
     if let Some(limits) = file_system_limits(&config.dir) {
         warn!("{limits}");
     }
@@ -119,16 +132,22 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         .map_err(|error| Failure::new("cannot write the file `pid`", error, "check the disk of --dir"))?;
     let (targets, runs) = (Targets::new(&settings.backup), Runs::default());
     let holds = hold::begin(&engine, &targets, u64::from(config.seed_hold_mib) << 20);
-    let node = start_node(engine, config).await?;
+    let node = start_node(engine, config, dialer).await?;
+    let beyond_loopback = listening.socket.local_addr().is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
+    let access = Access::new(&node, tls, audit, &config.security, beyond_loopback);
+    if access.status().exposed {
+        warn!("{EXPOSED}");
+    }
     let wishes = SeedPreference::new(disk.clone(), &config.dir, targets.clone());
     wishes.at_start(&node, config.seed_from.as_ref())?;
-    let (routes, health) = services::routes(&node, targets.clone(), runs.clone(), wishes)
+    let (routes, health) = services::routes_with(&node, &access, targets.clone(), runs.clone(), wishes)
         .await
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
     let (stop, stopped) = oneshot::channel();
-    let connections = Connections::new(files);
-    let incoming = connections.clone().accept(listener(listening.socket)?);
-    let services = Admission::new(identity.cluster_id, Shortcut::new(&node, routes));
+    let (connections, limits) = (Connections::new(files), Limits::new(config.security.limits));
+    let sockets = connections.clone().accept(listener(listening.socket)?);
+    let incoming = Handshakes::new(access.clone(), limits.clone()).run(sockets);
+    let services = Admission::new(identity.cluster_id, access.clone(), limits, Shortcut::new(&node, routes));
     let server = tokio::spawn(
         Server::builder()
             .tcp_nodelay(true)
@@ -143,13 +162,19 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
 
-    let member = LocalMember { node: &node, disk: &disk, config, health: &health, began };
+    let member = LocalMember { node: &node, disk: &disk, config, health: &health, access: &access, began };
+    let cut_distrusted = |material| {
+        let connections = connections.clone();
+        drop(tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections, material)));
+    };
     let result = tokio::select! {
         failed = Box::pin(member.run(first_start)) => failed,
         never = schedule::keep(&node, &settings.backup, &targets, &runs) => match never {},
         never = lead_only_while_reachable(&node, &connections) => match never {},
         never = hold::keep(holds) => match never {},
         never = clock::follow_majority(&node) => match never {},
+        failure = access.keep_current() => Err(failure),
+        never = certificates::keep_current(access.tls(), node.engine(), cut_distrusted) => match never {},
         hand_over = signals.next() => {
             info!(hand_over, "shutting down");
             let ended = shut_down(&node, &health, runs, hand_over, signals).await;
@@ -163,16 +188,17 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     }
     let _ = stop.send(());
     let _ = tokio::time::timeout(DRAIN, server).await;
+    access.audit().flush();
     result
 }
 
-async fn start_node(engine: Engine, config: &ServeConfig) -> Result<Node, Failure> {
+async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Result<Node, Failure> {
     let replication = ReplicationConfig {
         election_timeout: config.election_timeout(),
         heartbeat_interval: config.heartbeat_interval(),
         seed_bytes_per_second: u64::from(config.seed_mib_s) << 20,
         seed_hold_bytes: u64::from(config.seed_hold_mib) << 20,
-        reach: config.reach()?.with_members_at(config.hosts()),
+        reach: config.reach()?.with_members_at(config.hosts()).with_dialer(dialer),
         merger: MergerOptions { clock: WallClock(Arc::new(clock::now_micros)), ..MergerOptions::default() },
         ..ReplicationConfig::default()
     };
@@ -212,6 +238,7 @@ struct LocalMember<'a> {
     disk: &'a Arc<dyn Disk>,
     config: &'a NodeConfig,
     health: &'a Health,
+    access: &'a Access,
     began: Instant,
 }
 
@@ -242,6 +269,7 @@ impl LocalMember<'_> {
             }
         }
         let status = self.node.status();
+        self.access.set_ready();
         self.health.set(true).await;
         info!(leader = status.leader, term = status.term, "ready");
         output::say(&format!("calamus: {} is ready; {} leads", status.name, status.leader));

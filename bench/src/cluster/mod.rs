@@ -33,6 +33,8 @@ use summary::Summary;
 const CALAMUS: &str = "calamus";
 const ETCD: &str = "etcd";
 const POSTGRES: &str = "postgres";
+/// Calamus without TLS, beside one with it.
+const PLAIN: &str = "plain";
 /// Calamus with the writers of a row, but without its watchers.
 const UNWATCHED: &str = "unwatched";
 
@@ -45,6 +47,9 @@ pub struct ClusterArgs {
     /// Also run each workload against a cluster of this other `calamus` binary.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
+    /// Run Calamus with TLS, access control and a token, and compare it with a cluster without them.
+    #[arg(long, conflicts_with = "rival_only")]
+    tls: bool,
     /// Worker threads of each Calamus node. By default the node chooses.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
     workers: Option<u8>,
@@ -93,10 +98,12 @@ async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
     let ours = (!args.rival_only).then_some((CALAMUS, args.common.binary.as_deref(), args.workers));
     let baseline = args.baseline.as_deref().map(|path| ("baseline", Some(path), args.baseline_workers));
     let mut subjects = Vec::new();
-    for (name, binary, workers) in ours.into_iter().chain(baseline) {
+    let plain = args.tls.then_some((PLAIN, args.common.binary.as_deref(), args.workers));
+    for (name, binary, workers) in ours.into_iter().chain(plain).chain(baseline) {
         let mut plan = calamus::plan(&calamus::binary(binary)?, dir);
         plan.flags.extend(workers.or(args.workers).map(|workers| format!("--workers={workers}")));
-        subjects.push(Subject::new(name, System::Calamus(Arc::new(Calamus::form(plan).await?))));
+        let calamus = Calamus::form_with(plan, args.tls && name == CALAMUS).await?;
+        subjects.push(Subject::new(name, System::Calamus(Arc::new(calamus))));
     }
     if args.vs.iter().any(|name| name == ETCD) {
         subjects.push(Subject::new(ETCD, System::Etcd(Arc::new(Etcd::start(dir, 3, None).await?))));

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::line::Line;
 use super::rows::Goal;
-use super::{CALAMUS, ETCD, UNWATCHED};
+use super::{CALAMUS, ETCD, PLAIN, UNWATCHED};
 use crate::report::{Mark, median, mib, print_line, print_marks};
 
 /// The limit on a node's anonymous memory, in MiB.
@@ -52,6 +52,10 @@ impl Summary {
             (Some(Goal::Latency(bound)), ETCD) => Mark::at_most(format!("{name}, p50 against the rival"), p50, bound),
             (Some(Goal::Share(bound)), UNWATCHED) => {
                 Mark::at_least(format!("{name}, share of the rate without watchers"), rate, bound)
+            }
+            (Some(Goal::Latency(_)), PLAIN) => Mark::at_least(format!("{name}, share of the plain rate"), median, 0.9),
+            (_, PLAIN) if ours.row.workload.clients == 256 => {
+                Mark::at_least(format!("{name}, share of the plain rate"), median, 0.8)
             }
             _ => return,
         };

@@ -24,7 +24,7 @@ impl WatchMessages {
             }
             answered => answered.map(|response| Self::Batched(response.into_inner())),
         };
-        opened.map_err(|status| AttemptError::of(&status, address))
+        opened.map_err(|status| pool.forget_bad_token(AttemptError::of(&status, address)))
     }
 
     /// Waits for a message; `None` at the end of the stream. Cancel safe.

@@ -153,8 +153,11 @@ fn spawn_fallback(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Posit
         let routing = client.discovery.routing();
         (routing.addresses(true), routing.topology.cluster_id.clone())
     };
+    let credentials = client.discovery.pool.credentials().clone();
     let ask = async move {
-        let own = Client::connect(addresses, Options { deadline: MAX_WAIT, ..Options::default() }).await.ok()?;
+        let own = Client::connect_as(addresses, Options { deadline: MAX_WAIT, ..Options::default() }, credentials)
+            .await
+            .ok()?;
         sender.send(newest(&own).await.ok().filter(|_| own.topology().cluster_id == cluster)?).ok()
     };
     if let Ok(permit) = FALLBACK_THREADS.try_acquire() {

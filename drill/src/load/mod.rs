@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_client::{Client, Committed, Options, ReadFrom, Session, Txn, TxnError};
+use calamus_client::{Client, Committed, Credentials, Options, ReadFrom, Session, Txn, TxnError};
 use calamus_harness::{Context, Error, Result};
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -140,6 +140,19 @@ impl Load {
     /// # Errors
     /// If no node responds.
     pub async fn begin(addresses: &[String], options: &LoadOptions, timeline: Arc<Timeline>) -> Result<Load> {
+        Load::begin_as(addresses, &Credentials::default(), options, timeline).await
+    }
+
+    /// As [`Load::begin`], with TLS and an identity.
+    ///
+    /// # Errors
+    /// If no node responds, or the credentials are refused.
+    pub async fn begin_as(
+        addresses: &[String],
+        credentials: &Credentials,
+        options: &LoadOptions,
+        timeline: Arc<Timeline>,
+    ) -> Result<Load> {
         let clients = u32::try_from(2 * options.clients).expect("there are few clients");
         let clock = Clock::new();
         let shared = Arc::new(LoadState {
@@ -154,7 +167,7 @@ impl Load {
         let mut running = JoinSet::new();
         for number in 0..options.clients {
             for kind in 0..2 {
-                let client = Client::connect(addresses.to_vec(), client_options()).await;
+                let client = Client::connect_as(addresses.to_vec(), client_options(), credentials.clone()).await;
                 let client = client.context("a client cannot connect")?;
                 let session = client.session().await.context("a client cannot open a session")?;
                 let id = ClientId(u32::try_from(2 * number + kind).expect("there are few clients"));

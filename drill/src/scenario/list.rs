@@ -3,7 +3,7 @@
 use calamus_harness::Result;
 use futures::future::LocalBoxFuture;
 
-use super::{Stage, changes, cuts, disks, kills, sizes};
+use super::{Stage, changes, cuts, disks, kills, secure, sizes};
 
 /// One round of a scenario.
 type Script = for<'s> fn(&'s mut Stage) -> LocalBoxFuture<'s, Result<()>>;
@@ -31,9 +31,12 @@ pub(crate) struct Topology {
     pub(crate) proxied: bool,
     /// Extra `serve` flags.
     pub(crate) flags: &'static [&'static str],
+    /// The clients take TLS as soon as a node offers it.
+    pub(crate) moves_to_tls: bool,
 }
 
-const DIRECT: Topology = Topology { nodes: 3, proxied: false, flags: &[] };
+const DIRECT: Topology = Topology { nodes: 3, proxied: false, flags: &[], moves_to_tls: false };
+const MOVING: Topology = Topology { moves_to_tls: true, ..DIRECT };
 const PROXIED: Topology = Topology { proxied: true, ..DIRECT };
 const ALONE: Topology = Topology { nodes: 1, ..DIRECT };
 /// Retains little journal, so that a wiped node must be seeded.
@@ -74,6 +77,7 @@ pub fn all() -> &'static [Scenario] {
         "transfer", true, 5, DIRECT, changes::transfer, "leadership is handed to another node";
         "replace", true, 1, DIRECT, changes::replace, "a node is killed permanently and replaced";
         "seed", true, 1, SHORT_JOURNAL, changes::seed, "a wiped node is seeded while writes continue";
+        "go-secure", false, 1, MOVING, secure::script, "rolling restarts turn TLS on; the authority and all certificates are replaced; a watcher loses its right";
         "grow-and-shrink", false, 1, ALONE, sizes::script, "one node becomes three and five, two are replaced, three are left; with kills in between";
     }
 }

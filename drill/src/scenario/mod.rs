@@ -9,6 +9,7 @@
 //! stage     the interface for scripts
 //! kills, cuts, disks, changes   the scripts, by kind of fault
 //! sizes     the script that grows and shrinks a cluster
+//! secure    the script that moves a cluster to TLS, and replaces its certificates
 //! run       runs a scenario on a scratch cluster
 //! running   drills a cluster that is in use
 //! check     compares the clients' records with the final data
@@ -23,6 +24,7 @@ mod kills;
 mod list;
 mod run;
 mod running;
+mod secure;
 mod sizes;
 mod stage;
 mod watch;
@@ -30,8 +32,8 @@ mod watch;
 use std::time::Duration;
 
 pub use list::{Scenario, all, find, standard};
-pub use run::{Settings, run};
-pub use running::{RunningCluster, run_running};
+pub use run::{Settings, run, run_prepared};
+pub use running::{RunningCluster, run_running, run_running_as};
 pub use stage::Stage;
 
 /// How long the load runs before the first fault and after the last.

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use calamus_harness::secure::ADMIN;
 use calamus_harness::{Cluster, Error, Plan, Result};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -49,22 +50,42 @@ pub async fn run(
     settings: Settings,
     begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
 ) -> Result<Run> {
+    run_prepared(scenario, settings, |_| Ok(()), begun).await
+}
+
+/// As [`run`], but `prepare` first adjusts the stopped nodes. For example, it may be [`Cluster::secure`].
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_prepared(
+    scenario: &Scenario,
+    settings: Settings,
+    prepare: fn(&mut Cluster) -> Result<()>,
+    begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> Result<Run> {
     let started = Instant::now();
     let topology = scenario.topology;
     let mut plan = Plan { proxied: topology.proxied, nodes: topology.nodes, ..settings.plan.clone() };
     plan.flags.extend(topology.flags.iter().map(|&flag| flag.to_owned()));
-    let cluster = Cluster::start(plan).await?;
+    let mut cluster = Cluster::new(plan)?;
+    cluster.control_disks()?;
+    prepare(&mut cluster)?;
+    if topology.moves_to_tls && !cluster.credentials().dialer().is_secure() {
+        cluster.call_with(cluster.certify_user(ADMIN)?.dialer().clone().or_plain())?;
+    }
+    cluster.form().await?;
+    let credentials = cluster.credentials();
     let timeline = Arc::new(Timeline::default());
     begun(&timeline);
     let options = LoadOptions { clients: CLIENTS, rate: settings.rate, seed: settings.seed };
-    let load = Load::begin(&cluster.addresses(), &options, Arc::clone(&timeline)).await?;
+    let load = Load::begin_as(&cluster.addresses(), &credentials, &options, Arc::clone(&timeline)).await?;
     let client = cluster.client(load::client_options()).await?;
     let mut stage = Stage {
         cluster,
         timeline: Arc::clone(&timeline),
         rng: SmallRng::seed_from_u64(settings.seed),
         client,
-        poller: RolePoller::default(),
+        poller: RolePoller::new(credentials),
         redundancy_us: Vec::new(),
         findings: Vec::new(),
         notes: Vec::new(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use calamus_client::{Client, Consistency, ScanOptions, Txn};
+use calamus_client::{Client, Consistency, Credentials, ScanOptions, Txn};
 use calamus_harness::{Context, Error, LIMIT, Result, Wait, caught_up};
 use calamus_proto::v1::NodeStatus;
 use futures::TryStreamExt;
@@ -53,21 +53,33 @@ struct Drill {
 /// # Errors
 /// If the drill cannot run, or its trees already exist.
 pub async fn run_running(cluster: RunningCluster, begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync)) -> Result<Run> {
+    run_running_as(cluster, Credentials::default(), begun).await
+}
+
+/// As [`run_running`], with TLS and an identity.
+///
+/// # Errors
+/// As [`run_running`].
+pub async fn run_running_as(
+    cluster: RunningCluster,
+    credentials: Credentials,
+    begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> Result<Run> {
     let started = Instant::now();
     // Validate the pid files before changing anything.
     cluster.pid_files.iter().try_for_each(|file| pid_of(file).map(drop))?;
-    let client = Client::connect(cluster.endpoints.clone(), load::client_options()).await;
+    let client = Client::connect_as(cluster.endpoints.clone(), load::client_options(), credentials.clone()).await;
     let client = client.context("no node of the cluster answers")?;
     refuse_leftovers(&client).await?;
     let members = members(&client).await?;
     let timeline = Arc::new(Timeline::default());
     begun(&timeline);
-    let poller = RolePoller::default();
+    let poller = RolePoller::new(credentials.clone());
     poller.set(members.iter().map(|member| (member.name.as_str(), member.address.as_str())));
     let watching = poller.run(Arc::clone(&timeline));
     let options = LoadOptions { clients: CLIENTS, rate: cluster.rate, seed: cluster.seed };
     let addresses: Vec<String> = members.iter().map(|member| member.address.clone()).collect();
-    let load = Load::begin(&addresses, &options, Arc::clone(&timeline)).await?;
+    let load = Load::begin_as(&addresses, &credentials, &options, Arc::clone(&timeline)).await?;
     let voters = members.iter().filter(|member| member.voter).count();
     let mut drill = Drill { cluster, client, timeline, voters, redundancy_us: Vec::new(), findings: Vec::new() };
     let ended = drill.rounds().await;
@@ -188,7 +200,15 @@ impl RunningCluster {
     /// # Errors
     /// If the trees may still exist.
     pub async fn drop_trees(&self) -> Result<()> {
-        let client = Client::connect(self.endpoints.clone(), load::client_options()).await;
+        self.drop_trees_as(Credentials::default()).await
+    }
+
+    /// As [`Self::drop_trees`], with TLS and an identity.
+    ///
+    /// # Errors
+    /// If the trees may still exist.
+    pub async fn drop_trees_as(&self, credentials: Credentials) -> Result<()> {
+        let client = Client::connect_as(self.endpoints.clone(), load::client_options(), credentials).await;
         drop_trees(&client.context(still_there())?).await
     }
 }

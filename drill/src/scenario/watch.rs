@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_harness::{lazy_channel, node_status};
+use calamus_client::Credentials;
+use calamus_harness::lazy_channel_with;
+use calamus_proto::v1::StatusRequest;
+use calamus_proto::v1::cluster_client::ClusterClient;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
@@ -14,15 +17,31 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// A node that takes longer to respond is recorded as silent.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The name of each polled node, and a connection to it.
-#[derive(Clone, Default)]
-pub(super) struct RolePoller(Arc<Mutex<Vec<(String, Channel)>>>);
+#[derive(Clone)]
+pub(super) struct RolePoller {
+    credentials: Credentials,
+    /// The name of each polled node, and a connection to it.
+    nodes: Arc<Mutex<Vec<(String, Channel)>>>,
+}
 
 impl RolePoller {
+    pub(super) fn new(credentials: Credentials) -> RolePoller {
+        RolePoller { credentials, nodes: Arc::default() }
+    }
+
     /// Replaces the polled nodes, which are given by name and address.
     pub(super) fn set<'a>(&self, nodes: impl Iterator<Item = (&'a str, &'a str)>) {
-        let connect = |(name, address): (&str, &str)| Some((name.to_owned(), lazy_channel(address, TIMEOUT).ok()?));
-        *self.0.lock() = nodes.filter_map(connect).collect();
+        let connect = |address| lazy_channel_with(self.credentials.dialer(), address, TIMEOUT).ok();
+        *self.nodes.lock() = nodes.filter_map(|(name, address)| Some((name.to_owned(), connect(address)?))).collect();
+    }
+
+    async fn role(&self, channel: Channel) -> ReportedRole {
+        let status = async {
+            let request = self.credentials.request(&channel, StatusRequest { all_nodes: false }).await.ok()?;
+            ClusterClient::new(channel).status(request).await.ok()?.into_inner().node
+        };
+        let status = tokio::time::timeout(TIMEOUT, status).await.ok().flatten();
+        ReportedRole::of(status.and_then(|status| status.role.try_into().ok()))
     }
 
     /// Polls until the returned task is aborted.
@@ -33,11 +52,10 @@ impl RolePoller {
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 tick.tick().await;
-                let nodes = poller.0.lock().clone();
-                let polls =
-                    nodes.into_iter().map(|(name, channel)| async { (name, node_status(channel, TIMEOUT).await) });
-                for (name, status) in futures::future::join_all(polls).await {
-                    timeline.saw(&name, ReportedRole::of(status.and_then(|status| status.role.try_into().ok())));
+                let nodes = poller.nodes.lock().clone();
+                let polls = nodes.into_iter().map(|(name, channel)| async { (name, poller.role(channel).await) });
+                for (name, role) in futures::future::join_all(polls).await {
+                    timeline.saw(&name, role);
                 }
             }
         })

@@ -175,7 +175,11 @@ impl Backups {
         let mut catalog = Catalog::default();
         let mut backups = Vec::new();
         for (id, objects) in folders {
-            match classify(&*self.store, &id, &objects)? {
+            let folder = match classify(&*self.store, &id, &objects) {
+                Err(ChainError::Damaged { object, what }) => Folder::Problem(object, what),
+                folder => folder?,
+            };
+            match folder {
                 Folder::Backup(backup) => backups.push(*backup),
                 Folder::Leftover(leftover) => catalog.leftovers.push(leftover),
                 Folder::Problem(object, what) => catalog.problems.push(BackupProblem { id, object, what }),

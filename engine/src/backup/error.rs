@@ -18,7 +18,7 @@ use crate::txn::BatchError;
 pub enum ChainError {
     /// The store failed.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(StoreError),
     /// An object is corrupt, missing or misplaced.
     #[error(
         "the backup object {object:?} is corrupt or missing: {what}. Nothing was restored from it; use an earlier backup, \
@@ -30,6 +30,15 @@ pub enum ChainError {
         /// A description of the damage.
         what: String,
     },
+}
+
+impl From<StoreError> for ChainError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Damaged { name, what } => Self::damaged(name, what),
+            other => Self::Store(other),
+        }
+    }
 }
 
 impl ChainError {

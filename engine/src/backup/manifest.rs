@@ -332,7 +332,7 @@ impl BackupResume {
     pub(super) fn read(store: &dyn BackupStore, id: &BackupId) -> Result<Option<Self>, StoreError> {
         const MAX_BYTES: usize = 64 << 20;
         let bytes = match store.read(&id.progress_name(), 0, MAX_BYTES) {
-            Err(StoreError::NotFound { .. }) => return Ok(None),
+            Err(StoreError::NotFound { .. } | StoreError::Damaged { .. }) => return Ok(None),
             read => read?,
         };
         let point = decode_hashed::<Self>(&bytes).ok();

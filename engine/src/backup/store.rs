@@ -35,6 +35,17 @@ pub enum StoreError {
     /// The disk of a directory store failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// The store has found that an object was changed.
+    #[error("the backup object {name:?} is corrupt: {what}")]
+    Damaged {
+        /// The object's name.
+        name: String,
+        /// A description of the damage.
+        what: String,
+    },
+    /// The store is encrypted and the key is missing or wrong, or the reverse. The text says what to do.
+    #[error("{0}")]
+    Key(String),
     /// Another kind of store failed.
     #[error("{operation} of {name:?} failed: {message}")]
     Other {

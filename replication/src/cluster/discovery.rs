@@ -30,7 +30,7 @@ use tonic::Status;
 
 use crate::raft::addresses::{is_address, resolve_all};
 use crate::raft::core::Core;
-use crate::raft::peers::{Peers, client_at};
+use crate::raft::peers::Peers;
 use crate::types;
 
 /// The timeout of a probe.
@@ -114,7 +114,7 @@ async fn probe_all(peers: &Peers, own: &str, ask: &BTreeSet<String>) -> Vec<Met>
 }
 
 async fn probe(peers: &Peers, at: &str, addresses: Vec<String>) -> Option<Met> {
-    let mut client = client_at(at, LIMIT).ok()?;
+    let mut client = peers.client_at(at, LIMIT).ok()?;
     let request = wire::MeetRequest { envelope: peers.envelope(RaftId(0)), addresses };
     let answer = match tokio::time::timeout(LIMIT, client.meet(request)).await {
         Ok(Ok(answer)) => answer.into_inner(),

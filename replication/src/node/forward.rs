@@ -109,7 +109,7 @@ impl Forwarding {
             TxnError::not_committed(reason::UNREACHABLE, text)
         })?;
         let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-        let client = peers::client_on(endpoint.connect_lazy());
+        let client = peers::client_on(self.reach.dialer.connect_lazy(endpoint));
         *connection = Some((wanted.to_owned(), client.clone()));
         Ok(client)
     }

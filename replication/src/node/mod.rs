@@ -12,6 +12,7 @@
 pub mod forward;
 pub mod reads;
 pub mod service;
+mod sessions;
 mod status;
 
 #[cfg(test)]
@@ -26,15 +27,10 @@ use calamus_engine::replica::Engine;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
-use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::session_operation::Kind as SessionKind;
-use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, ChangeResponse, CloseSessionRequest, CloseSessionResponse, Consistency, FreezeResponse,
-    Member, NodeStatus, ObserveRequest, OpenSessionRequest, OpenSessionResponse, Operation, PromoteRequest, ReadPoint,
-    RemoveRequest, RemoveResponse, ReplaceRequest, ResolveRequest, ResolveResponse, SeenTxn, SessionOperation,
-    SessionResult, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
+    AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus, ObserveRequest,
+    PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest, SeenTxn, TransferRequest,
+    TransferResponse, TxnRequest, TxnResponse,
 };
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -191,49 +187,6 @@ impl Node {
                 "no leader is known: perhaps a quorum of the nodes is missing; nothing was changed, send it again",
             )),
             Leadership::Stopped { why } => Err(consensus_stopped(&why)),
-        }
-    }
-
-    /// Opens a session. It expires after `ttl_ms` without use; 0 selects the default.
-    ///
-    /// # Errors
-    /// See [`Self::txn`]. An unknown outcome may leave an orphaned session, which expires.
-    pub async fn open_session(&self, request: OpenSessionRequest) -> Result<OpenSessionResponse, TxnError> {
-        match self.session_txn(SessionKind::Open(request)).await? {
-            SessionResultKind::Open(opened) => Ok(opened),
-            _ => Err(not_understood()),
-        }
-    }
-
-    /// Closes a session. None of its transactions runs afterwards.
-    ///
-    /// # Errors
-    /// As [`Self::txn`].
-    pub async fn close_session(&self, request: CloseSessionRequest) -> Result<CloseSessionResponse, TxnError> {
-        match self.session_txn(SessionKind::Close(request)).await? {
-            SessionResultKind::Close(closed) => Ok(closed),
-            _ => Err(not_understood()),
-        }
-    }
-
-    /// Makes the outcome of a session's transaction final.
-    ///
-    /// # Errors
-    /// See [`Self::txn`]. The outcome refers to this call, not to the transaction being resolved.
-    pub async fn resolve(&self, request: ResolveRequest) -> Result<ResolveResponse, TxnError> {
-        match self.session_txn(SessionKind::Resolve(request)).await? {
-            SessionResultKind::Resolve(resolved) => Ok(resolved),
-            _ => Err(not_understood()),
-        }
-    }
-
-    async fn session_txn(&self, kind: SessionKind) -> Result<SessionResultKind, TxnError> {
-        let operation = Kind::Session(SessionOperation { kind: Some(kind) });
-        let operations = vec![Operation { kind: Some(operation) }];
-        let answer = self.system_txn(TxnRequest { operations, ..TxnRequest::default() }).await?;
-        match answer.results.into_iter().next().and_then(|result| result.kind) {
-            Some(ResultKind::Session(SessionResult { kind: Some(result) })) => Ok(result),
-            _ => Err(not_understood()),
         }
     }
 
@@ -407,6 +360,12 @@ impl Node {
         self.inner.merger.stats()
     }
 
+    /// Whether this node leads, and so has applied every commit that it knows of.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.inner.merger.leads()
+    }
+
     /// Subscribes to this node's leadership state.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
@@ -538,11 +497,6 @@ impl Node {
     pub fn engine(&self) -> &Engine {
         &self.inner.engine
     }
-}
-
-/// The result does not match the session operation, because of a bug or a leader of another version.
-fn not_understood() -> TxnError {
-    TxnError::unknown(reason::OTHER, "unexpected response to a session request; does the leader run another version?")
 }
 
 /// Stops the consensus if the merger panics. A leader without a merger would reject every write, while its heartbeats

@@ -1,7 +1,8 @@
 //! The gRPC service that peers call.
 //!
 //! Every message is checked before it reaches the core, and a rejected message changes neither the log nor the vote:
-//! - The envelope must name this cluster and this node.
+//! - The envelope must name this cluster and this node. If the caller's certificate names a node, the sender must not be
+//!   a member of another name.
 //! - A leader's message must carry that leader's own vote.
 //! - The term must be plausible, because an adopted vote is permanent.
 //! - Every frame must pass the [`ChainCheck`].
@@ -46,6 +47,10 @@ const MAX_TERMS_AHEAD: u64 = 1 << 32;
 /// Runs a forwarded transaction on the merger.
 pub type Forwarder = Arc<dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Result<TxnResponse, Status>> + Send + Sync>;
 
+/// The node that the caller's certificate names. The server adds it to a request's extensions.
+#[derive(Clone, Debug)]
+pub struct CertifiedName(pub Arc<str>);
+
 /// The `raft.v1.Raft` service of a node.
 #[derive(Clone)]
 pub struct RaftService {
@@ -72,6 +77,15 @@ impl RaftService {
     /// Checks the envelope and returns the sender.
     fn check(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
         types::check_envelope(envelope, self.core.peers.cluster(), self.core.peers.this())
+    }
+
+    /// Rejects a message whose sender is a member other than the one that the certificate names.
+    fn check_name(&self, name: Option<&CertifiedName>, envelope: Option<&wire::Envelope>) -> Result<(), Status> {
+        let Some((CertifiedName(name), envelope)) = name.zip(envelope) else { return Ok(()) };
+        let Some(other) = self.core.peers.name_other_than(RaftId(envelope.from), name) else { return Ok(()) };
+        Err(Status::permission_denied(format!(
+            "the certificate of the node {name:?} does not speak for the node {other:?}; give each node its own files"
+        )))
     }
 
     /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting the highest possible
@@ -202,12 +216,14 @@ impl RaftService {
     /// Checks each request and passes it to the core. The first invalid request ends the stream.
     async fn read_requests(
         self,
-        mut inbound: Streaming<wire::AppendRequest>,
+        inbound: Request<Streaming<wire::AppendRequest>>,
         checked: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
         budget: Arc<Budget>,
     ) -> Result<(), Status> {
         let mut chain = ChainCheck::new(self.engine.clone());
+        let (name, mut inbound) = (inbound.extensions().get().cloned(), inbound.into_inner());
         while let Some(message) = inbound.message().await? {
+            self.check_name(name.as_ref(), message.envelope.as_ref())?;
             let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
             let mut request = self.append_request(message, &mut chain)?;
             let refusal = self.fit(&mut request, budget.in_flight());
@@ -243,7 +259,7 @@ impl wire::raft_server::Raft for RaftService {
             let connected = self.core.leader_contact.connected();
             AbortOnDrop(tokio::spawn(async move {
                 let _connected = connected;
-                let result = service.read_requests(request.into_inner(), checked, budget).await;
+                let result = service.read_requests(request, checked, budget).await;
                 *refusal.lock() = result.err();
             }))
         };
@@ -265,6 +281,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let request = self.append_request(message, &mut ChainCheck::new(self.engine.clone()))?;
         let is_blank = |entry: &Entry| entry.frame.as_ref().is_some_and(|frame| frame.kind() == FrameKind::Blank);
@@ -293,11 +310,13 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let request = self.vote_request(request.get_ref())?;
         self.core.raft.vote(request).await.map(vote_response).map_err(fatal)
     }
 
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let request = self.vote_request(request.get_ref())?;
         self.core.raft.pre_vote(request).await.map(vote_response).map_err(fatal)
     }
@@ -306,6 +325,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> RpcResult<wire::TransferLeaderResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.from_leader)?;
@@ -323,6 +343,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn leader_lost(&self, request: Request<wire::LeaderLostRequest>) -> RpcResult<wire::LeaderLostResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let vote = types::vote_from_wire(message.vote)?;
@@ -331,6 +352,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn introduce(&self, request: Request<wire::IntroduceRequest>) -> RpcResult<wire::IntroduceResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = message.vote.map(|vote| types::vote_from_wire(Some(vote))).transpose()?;
@@ -350,10 +372,12 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn meet(&self, request: Request<wire::MeetRequest>) -> RpcResult<wire::MeetResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         discovery::answer(&self.core, request.into_inner()).map(Response::new)
     }
 
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> RpcResult<wire::ReadIndexResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let from = self.check(request.get_ref().envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
         let read = self.core.leader_read_index(None).await.map_err(|error| match error {
@@ -365,6 +389,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<TxnResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         (self.forwarder)(message).await.map(Response::new)
@@ -374,6 +399,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::InstallSnapshotRequest>,
     ) -> RpcResult<Self::InstallSnapshotStream> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
@@ -381,6 +407,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn seed(&self, request: Request<wire::SeedRequest>) -> RpcResult<Self::SeedStream> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let pace = Arc::clone(&self.seed_pace);
@@ -388,6 +415,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn fetch_page(&self, request: Request<wire::FetchPageRequest>) -> RpcResult<wire::FetchPageResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
@@ -396,6 +424,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn fetch_frame(&self, request: Request<wire::FetchFrameRequest>) -> RpcResult<wire::FetchFrameResponse> {
+        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;

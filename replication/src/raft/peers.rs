@@ -11,6 +11,7 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;
+use calamus_tls::Dialer;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -195,18 +196,29 @@ impl Peers {
             return Ok(client_on(connection.channel.clone()));
         }
         let bad_address = |why| PeerError::BadAddress { id, address: address.clone(), why };
-        let channel = connect(&address, lane, self.connect_limit).map_err(bad_address)?;
+        let channel = connect(&self.reach.dialer, &address, lane, self.connect_limit).map_err(bad_address)?;
         connections.insert((id, lane), Connection { address, channel: channel.clone() });
         Ok(client_on(channel))
     }
+
+    /// Returns a client with a new connection to `address`, such as that of a seed source.
+    pub(crate) fn client_at(&self, address: &str, connect_limit: Duration) -> Result<RaftClient<Channel>, String> {
+        connect(&self.reach.dialer, address, Lane::Data, connect_limit).map(client_on)
+    }
+
+    /// The name of the member with this id, if it is known and is not `name`.
+    pub(crate) fn name_other_than(&self, id: RaftId, name: &str) -> Option<String> {
+        let members = self.members.lock();
+        members.iter().find(|(member, node)| *member == id && node.name != name).map(|(_, node)| node.name.clone())
+    }
 }
 
-/// Returns a client with a new connection to `address`, such as that of a seed source.
+/// Returns a client with a new connection to `address`, without TLS.
 ///
 /// # Errors
 /// If the address is invalid.
 pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Channel>, String> {
-    connect(address, Lane::Data, connect_limit).map(client_on)
+    connect(&Dialer::default(), address, Lane::Data, connect_limit).map(client_on)
 }
 
 /// The settings that all connections between nodes have in common.
@@ -215,7 +227,7 @@ pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoin
     Ok(endpoint.connect_timeout(connect_limit).tcp_nodelay(true))
 }
 
-fn connect(address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {
+fn connect(dialer: &Dialer, address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {
     let endpoint = endpoint(address, limit)?
         // Detects a dead machine. Request timeouts detect it sooner while a request is in flight.
         .http2_keep_alive_interval(Duration::from_secs(5))
@@ -226,7 +238,7 @@ fn connect(address: &str, lane: Lane, limit: Duration) -> Result<Channel, String
             endpoint.initial_stream_window_size(DATA_WINDOW_BYTES).initial_connection_window_size(DATA_WINDOW_BYTES * 2)
         }
     };
-    Ok(endpoint.connect_lazy())
+    Ok(dialer.connect_lazy(endpoint))
 }
 
 pub(crate) fn client_on(channel: Channel) -> RaftClient<Channel> {

@@ -13,8 +13,10 @@
 //! [`calamus_engine::backup`] describes the backups themselves, and why a restore is correct.
 
 pub mod describe;
+mod encrypted;
 pub mod error;
 pub(crate) mod hold;
+pub(crate) mod keys;
 pub mod object;
 pub mod runs;
 pub mod schedule;

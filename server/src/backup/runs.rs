@@ -276,6 +276,7 @@ impl BackupJob<'_> {
 fn is_transient(error: &BackupError) -> bool {
     match error {
         BackupError::Chain(ChainError::Store(StoreError::Storage(error))) => error.damage().is_none(),
+        BackupError::Chain(ChainError::Store(StoreError::Key(_))) => false,
         BackupError::Chain(error) => matches!(error, ChainError::Store(_)),
         error => matches!(error, BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_)),
     }

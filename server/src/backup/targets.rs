@@ -17,7 +17,9 @@ use calamus_engine::RealDisk;
 use calamus_engine::backup::{BackupOptions, BackupStore, Backups, DirectoryStore};
 use url::Url;
 
+use super::encrypted::EncryptedStore;
 use super::error::RunError;
+use super::keys::KeySource;
 use super::object::{BucketStore, RetryPolicy};
 use crate::config::file::BackupSettings;
 use crate::failure::Failure;
@@ -60,11 +62,12 @@ impl Targets {
     }
 }
 
-/// The URL of a backup location.
+/// The URL of a backup location, and the source of its key if it is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlaceUrl {
     text: String,
     kind: StoreKind,
+    pub(crate) key: Option<KeySource>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,14 +80,16 @@ impl PlaceUrl {
     /// Opens the store at this location.
     ///
     /// # Errors
-    /// For a bucket, if the environment lacks a valid S3 configuration.
+    /// If the key cannot be had. For a bucket, if the environment lacks a valid S3 configuration.
     pub fn open(&self) -> Result<Arc<dyn BackupStore>, Failure> {
-        match &self.kind {
-            StoreKind::Directory(path) => Ok(Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path))),
+        let keys = self.key.as_ref().map(KeySource::load).transpose()?.unwrap_or_default();
+        let store: Arc<dyn BackupStore> = match &self.kind {
+            StoreKind::Directory(path) => Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path)),
             StoreKind::Bucket { bucket, prefix } => {
-                Ok(Arc::new(BucketStore::open(bucket, prefix, RetryPolicy::default())?))
+                Arc::new(BucketStore::open(bucket, prefix, RetryPolicy::default())?)
             }
-        }
+        };
+        Ok(Arc::new(EncryptedStore::new(store, keys)))
     }
 
     /// The path, if the location is a directory.
@@ -108,12 +113,14 @@ impl FromStr for PlaceUrl {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let kind = StoreKind::parse(text).map_err(|why| {
+            // The text before an `@` may hold a secret.
+            let text = text.rsplit_once('@').map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
             format!(
                 "`{text}` is not a backup location: {why}; use a directory (`/var/backups/a`, \
                  `file:///var/backups/a`) or a bucket (`s3://BUCKET/PREFIX`)"
             )
         })?;
-        Ok(Self { text: text.to_owned(), kind })
+        Ok(Self { text: text.to_owned(), kind, key: None })
     }
 }
 
@@ -178,6 +185,7 @@ mod tests {
         ] {
             let error = bad.parse::<PlaceUrl>().expect_err(bad);
             assert!(error.contains(why) && error.contains("s3://BUCKET/PREFIX"), "{bad}: {error}");
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 }

@@ -7,8 +7,10 @@ use calamus_client::{Client, ConnectError, Options, ReadAs, Waiting, WaitingReas
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 
+use super::credentials::CHECK_CREDENTIALS;
 use crate::config::{Endpoint, EndpointList};
 use crate::failure::{Exit, Failure};
+use crate::peer;
 
 /// Where `calamus dev` listens by default, when those ports are free.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -79,8 +81,8 @@ impl ClientArgs {
     pub async fn connect(&self, options: Options) -> Result<Client, Failure> {
         let new_file = options.topology_file.clone().filter(|file| !file.exists());
         let is_decided = options.topology_file.is_some() && new_file.is_none();
-        let client =
-            Client::connect_and_report(self.endpoints.iter().map(Endpoint::as_str), options, report_waiting).await;
+        let endpoints = self.endpoints.iter().map(Endpoint::as_str);
+        let client = Client::connect_as_and_report(endpoints, options, peer::credentials(), report_waiting).await;
         let client = client.map_err(|error| not_connected(&error))?;
         let Some(others) = client.other_clusters().filter(|_| !is_decided) else { return Ok(client) };
         // Remove the topology file that was just created, or it would select a cluster on the next attempt.
@@ -99,6 +101,9 @@ impl ClientArgs {
 }
 
 fn not_connected(error: &ConnectError) -> Failure {
+    if error.is_refusal() {
+        return Failure::new("cannot connect to the cluster", error, CHECK_CREDENTIALS);
+    }
     let next = match error {
         ConnectError::Topology(_) => {
             "name another file with --topology, or the nodes of that cluster with --endpoints HOST:PORT"

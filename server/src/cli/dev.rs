@@ -23,6 +23,9 @@ pub struct DevArgs {
     /// The log filter of the nodes. Node nK logs to DIR/nK.log.
     #[arg(long, env = "CALAMUS_LOG", default_value = DEFAULT_LOG, value_name = "FILTER")]
     log: String,
+    /// Use TLS and access control, with certificates and two users in DIR/certs. Later starts keep them.
+    #[arg(long)]
+    tls: bool,
     /// Print events as JSON lines.
     #[arg(long)]
     json: bool,
@@ -30,7 +33,7 @@ pub struct DevArgs {
 
 /// Runs `calamus dev`.
 pub fn run(args: DevArgs) -> Result<Exit, Failure> {
-    let DevArgs { nodes, dir, first_port, log, json } = args;
-    crate::dev::run(&DevOptions { nodes, dir, first_port, log, json })?;
+    let DevArgs { nodes, dir, first_port, log, tls, json } = args;
+    crate::dev::run_with(&DevOptions { nodes, dir, first_port, log, json }, tls)?;
     Ok(Exit::Done)
 }

@@ -3,13 +3,16 @@
 //! Results go to stdout, as text or, with `--json`, as one JSON document or JSON lines. Progress, logs and errors go to
 //! stderr. An error says what happened, why, and what to do next. [`Exit`] lists the exit codes.
 
+mod access;
 mod backup;
 mod cluster;
 mod common;
+mod credentials;
 pub mod data;
 mod dev;
 mod drill;
 mod offline;
+mod pki;
 mod restore;
 mod serve;
 pub mod table;
@@ -47,6 +50,10 @@ enum Command {
     #[command(hide = true)]
     DrillNode(Box<serve::ServeArgs>),
     Cluster(cluster::ClusterArgs),
+    Pki(pki::PkiArgs),
+    Auth(Box<access::AuthArgs>),
+    User(Box<access::UserArgs>),
+    Role(Box<access::RoleArgs>),
     Backup(backup::BackupArgs),
     Restore(Box<restore::RestoreArgs>),
     Check(check::CheckArgs),
@@ -87,6 +94,10 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Drill(args) => drill::run(&args),
         Command::DrillNode(args) => serve::run(*args, FaultGate::Open),
         Command::Cluster(args) => cluster::run(args),
+        Command::Pki(args) => pki::run(args),
+        Command::Auth(args) => access::run(*args),
+        Command::User(args) => access::run_user(*args),
+        Command::Role(args) => access::run_role(*args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(&args),
         Command::Check(args) => check::run(&args),

@@ -60,6 +60,8 @@ pub struct RestoreArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    key: backup::KeyFlags,
 }
 
 fn backup_id(text: &str) -> Result<BackupId, String> {
@@ -70,7 +72,7 @@ fn backup_id(text: &str) -> Result<BackupId, String> {
 /// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let backups = backup::open(&args.from)?;
+    let backups = backup::open(&args.from, &args.key)?;
     let mut options = RestoreOptions::default();
     options.point = match (args.to_txn, args.to_time) {
         (Some(txn_id), _) => RestorePoint::Txn(TxnId(txn_id)),
@@ -104,7 +106,7 @@ fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
         RestoreError::NoBackup | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => {
             ("check the URL; `calamus backup list --at URL` shows the available backups", Exit::Failed)
         }
-        RestoreError::Chain(ChainError::Store(_)) => (backup::CHECK_PLACE, Exit::Failed),
+        RestoreError::Chain(error @ ChainError::Store(_)) => (backup::advice(error), Exit::Failed),
         RestoreError::Chain(_) | RestoreError::Differs(_) => {
             ("`calamus backup verify --at URL` shows the damage; --backup selects an earlier backup", Exit::No)
         }

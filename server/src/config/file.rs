@@ -5,6 +5,7 @@
 //! [backup.targets.cold]
 //! url = "s3://cold/calamus/eu-1"
 //!
+//! key_file = "/etc/calamus/backup.key"
 //! full_every = "1week"
 //! incremental_every = "1h"
 //! limit_mib_s = 50
@@ -19,12 +20,13 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::Error;
 
+use crate::backup::keys::KeySource;
 use crate::backup::targets::PlaceUrl;
 use crate::config::node_name;
 use crate::failure::Failure;
@@ -49,20 +51,44 @@ pub struct BackupSettings {
 
 /// One backup target.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "WrittenTarget")]
 pub struct TargetSettings {
-    /// The directory or bucket.
-    #[serde(deserialize_with = "place")]
+    /// The directory or bucket, with its key.
     pub url: PlaceUrl,
     /// The interval between scheduled full backups; `None` schedules none.
-    #[serde(default, deserialize_with = "duration")]
     pub full_every: Option<Duration>,
     /// The interval between scheduled incremental backups; `None` schedules none.
-    #[serde(default, deserialize_with = "duration")]
     pub incremental_every: Option<Duration>,
     /// The rate limit for scheduled backups, in MiB per second; `None` means no limit.
-    #[serde(default)]
     pub limit_mib_s: Option<NonZeroU32>,
+}
+
+/// A target as the file has it.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenTarget {
+    #[serde(deserialize_with = "place")]
+    url: PlaceUrl,
+    key_file: Option<PathBuf>,
+    key_command: Option<String>,
+    #[serde(default, deserialize_with = "duration")]
+    full_every: Option<Duration>,
+    #[serde(default, deserialize_with = "duration")]
+    incremental_every: Option<Duration>,
+    limit_mib_s: Option<NonZeroU32>,
+}
+
+impl TryFrom<WrittenTarget> for TargetSettings {
+    type Error = &'static str;
+
+    fn try_from(written: WrittenTarget) -> Result<Self, Self::Error> {
+        let WrittenTarget { mut url, key_file, key_command, full_every, incremental_every, limit_mib_s } = written;
+        if key_file.as_deref().is_some_and(Path::is_relative) {
+            return Err("key_file is relative to the working directory; use an absolute path");
+        }
+        url.key = KeySource::of(key_file, key_command)?;
+        Ok(TargetSettings { url, full_every, incremental_every, limit_mib_s })
+    }
 }
 
 /// The backup schedule of one target.
@@ -128,15 +154,22 @@ impl Settings {
             let what = format!("cannot read the configuration {}", file.display());
             Failure::new(what, error, "check the path given to --config, and its permissions")
         })?;
-        decode_text(&bytes).and_then(|text| Settings::parse(&text)).map_err(|why| {
+        let settings = decode_text(&bytes).and_then(|text| Settings::parse(&text)).map_err(|why| {
             let next = "correct the file; a minimal example has the lines `[backup.targets.cold]` and \
                         `url = \"s3://cold/calamus\"`, and docs/operations/backup.md lists all settings";
             Failure::new(format!("the configuration {} is invalid", file.display()), why, next)
-        })
+        })?;
+        // A command runs only on use: a key service that is down must not keep the node from starting.
+        let keys = settings.backup.targets.values().filter_map(|target| target.url.key.as_ref());
+        for key in keys.filter(|key| matches!(key, KeySource::File(_))) {
+            key.load()?;
+            key.exposure().inspect(|warning| tracing::warn!("{warning}"));
+        }
+        Ok(settings)
     }
 
     fn parse(text: &str) -> Result<Settings, String> {
-        let settings: Settings = toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+        let settings: Settings = toml::from_str(text).map_err(|error| describe(&error, text))?;
         for name in settings.backup.targets.keys() {
             node_name(name)
                 .map_err(|why| format!("the target `{name}`: {}", why.replace("node name", "target's name")))?;
@@ -145,9 +178,18 @@ impl Settings {
     }
 }
 
+/// Names the line and its setting, but does not quote the line: it may hold a secret.
+fn describe(error: &toml::de::Error, text: &str) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let Some(number) = before.map(|before| before.matches('\n').count()) else { return error.message().to_owned() };
+    let setting = text.lines().nth(number).and_then(|line| line.split_once('=')).map(|(name, _)| name.trim());
+    let setting = setting.filter(|name| !name.contains(' ')).map(|name| format!(" ({name})")).unwrap_or_default();
+    format!("line {}{setting}: {}", number + 1, error.message().trim_end())
+}
+
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character, so the position of a
 /// zero byte reveals the UTF-16 byte order.
-fn decode_text(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let units = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks(2).map(|pair| unit([pair[0], pair.get(1).copied().unwrap_or(0)])).collect();
         String::from_utf16(&units).map_err(|_| "the file is invalid UTF-16; save it as UTF-8".to_owned())
@@ -228,9 +270,12 @@ mod tests {
             ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"0s\"", "less than a second"),
             ("[backup.targets.a]\nurl = \"/a\"\nlimit_mib_s = 0", "limit_mib_s"),
             ("[backup.targets.\"a b\"]\nurl = \"/a\"", "a b"),
+            ("[backup.targets.a]\nurl = \"s3://key:sesame@b\"", "line 2 (url)"),
+            ("[backup.targets.a]\nurl = \"/a\"\nkey_comand = \"echo sesame\"", "key_comand"),
+            ("[backup.targets.a]\nurl = \"/a\"\nkey_file = \"a.key\"", "absolute path"),
         ] {
             let why = Settings::parse(text).expect_err(text);
-            assert!(why.contains(named), "{text}: {why}");
+            assert!(why.contains(named) && !why.contains("sesame"), "{text}: {why}");
         }
     }
 }

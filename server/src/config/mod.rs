@@ -6,6 +6,7 @@
 mod endpoint;
 pub mod faults;
 pub mod file;
+pub(crate) mod security;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -23,6 +24,7 @@ use crate::failure::Failure;
 use crate::seeding::PreferredSource;
 pub use endpoint::Endpoint;
 pub(crate) use endpoint::EndpointList;
+use security::SecurityConfig;
 
 /// The default log filter. It silences openraft, which logs every retry; Calamus logs the important events itself.
 pub const DEFAULT_LOG: &str = "info,openraft=error";
@@ -178,6 +180,8 @@ pub(crate) struct ServeConfig {
     join_lists: Vec<EndpointList>,
     #[command(flatten)]
     pub node: NodeConfig,
+    #[command(flatten)]
+    pub security: SecurityConfig,
 }
 
 impl Deref for ServeConfig {
@@ -190,7 +194,7 @@ impl Deref for ServeConfig {
 
 impl ServeConfig {
     pub fn new(node: &NodeConfig) -> ServeConfig {
-        ServeConfig { join_lists: Vec::new(), node: node.clone() }
+        ServeConfig { join_lists: Vec::new(), node: node.clone(), security: SecurityConfig::default() }
     }
 
     /// The `--join` addresses in their given order, without duplicates.

@@ -9,6 +9,7 @@ use calamus_harness::serve::{self, SERVE};
 use tokio::signal::unix::{Signal, SignalKind};
 
 use super::layout::{DevNode, Layout};
+use crate::config::security::CertificateFlags;
 use crate::failure::Failure;
 use crate::process::signals::take;
 
@@ -47,7 +48,10 @@ impl Children {
         if !self.layout.has_database(name) {
             command.args(serve::first_start(name, address, join));
         }
-        for variable in FLAG_VARIABLES {
+        if let Some(dir) = self.layout.certs() {
+            command.arg("--certs").arg(dir.join(name));
+        }
+        for variable in FLAG_VARIABLES.into_iter().chain(CertificateFlags::VARIABLES) {
             command.env_remove(variable);
         }
         self.running.insert(name.clone(), Process::spawn(command, &self.layout.log(name)).map_err(cannot)?);

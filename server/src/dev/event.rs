@@ -75,8 +75,15 @@ fn hints(layout: &Layout) -> String {
     let on_default_ports = defaults.eq(layout.nodes.iter().take(3).map(|node| node.address.as_str()));
     let endpoints = if on_default_ports { String::new() } else { format!(" --endpoints {}", layout.endpoints()) };
     let mut text = "The cluster is ready. Try this in another terminal:\n".to_owned();
+    let admin = layout.certs().map(|dir| format!(" --certs {}", shell_path(&dir.join("admin")))).unwrap_or_default();
     for command in ["put greetings hello 'good morning'", "get greetings hello", "cluster status"] {
-        text += &format!("  {} {command}{endpoints}\n", program());
+        text += &format!("  {} {command}{admin}{endpoints}\n", program());
+    }
+    if let Some(dir) = layout.certs() {
+        let (certs, password) = (shell_path(&dir), shell_path(&dir.join(super::secure::PASSWORD_FILE)));
+        let ann = format!("--certs {certs} --user ann --password-file {password}{endpoints}");
+        text += "The user ann has a password, and may use only that tree:\n";
+        text.extend(["auth whoami", "get greetings hello"].map(|command| format!("  {} {command} {ann}\n", program())));
     }
     if let [first, _, _, ..] = &layout.nodes[..] {
         let pid_file = shell_path(&layout.node_dir(&first.name).join(crate::serve::PID_FILE));

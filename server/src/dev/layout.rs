@@ -19,6 +19,8 @@ pub const DEFAULT_FIRST_PORT: u16 = 7001;
 const BLOCKS: usize = 10;
 const BLOCK_STEP: usize = 100;
 const FILE: &str = "dev.json";
+/// The subdirectory with the certificates.
+pub const CERTS: &str = "certs";
 const DEFAULT_NODES: u8 = 3;
 
 /// The cluster's directory and nodes.
@@ -56,7 +58,13 @@ impl Layout {
 
     /// The shell command that restarts a node.
     pub fn restart_command(&self, name: &str) -> String {
-        format!("{} serve --dir {}", program(), shell_path(&self.node_dir(name)))
+        let certs = self.certs().map(|dir| format!(" --certs {}", shell_path(&dir.join(name)))).unwrap_or_default();
+        format!("{} serve --dir {}{certs}", program(), shell_path(&self.node_dir(name)))
+    }
+
+    /// The directory with the certificates, if the cluster has TLS.
+    pub fn certs(&self) -> Option<PathBuf> {
+        Some(self.dir.join(CERTS)).filter(|dir| dir.exists())
     }
 
     /// Whether a node has a database, and so needs no flags for a first start.

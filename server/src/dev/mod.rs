@@ -6,6 +6,7 @@
 //! DIR/pid         the process id of `dev`
 //! DIR/nK/         the directory of node nK, with its own `pid`
 //! DIR/nK.log      the stdout and stderr of nK
+//! DIR/certs/      with --tls: the authority, and the files of nodes and users
 //! ```
 //!
 //! No child outlives this process. A shutdown stops the children in order, and an error or a panic kills them. If this
@@ -19,6 +20,7 @@ mod child;
 mod event;
 mod layout;
 mod monitor;
+mod secure;
 mod shutdown;
 mod start;
 
@@ -56,23 +58,34 @@ pub struct DevOptions {
 
 /// Runs the cluster until SIGINT or SIGTERM.
 pub fn run(options: &DevOptions) -> Result<(), Failure> {
+    run_with(options, false)
+}
+
+/// As [`run`]. With `tls`, or if the directory has certificates already, the cluster has TLS and access control.
+pub(crate) fn run_with(options: &DevOptions, tls: bool) -> Result<(), Failure> {
     output::start(if options.json { lost_events } else { lost_lines })?;
     parent::tie();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::new("cannot start", error, "check the limits of this user (`ulimit -a`)"))?;
-    runtime.block_on(supervise(options))
+    runtime.block_on(supervise(options, tls))
 }
 
-async fn supervise(options: &DevOptions) -> Result<(), Failure> {
+async fn supervise(options: &DevOptions, tls: bool) -> Result<(), Failure> {
     let printer = Printer { json: options.json };
     let mut signals = DevSignals::new(printer)?;
     let (layout, _lock) = layout::load_or_plan(options)?;
+    if tls || layout.certs().is_some() {
+        secure::issue_certificates(&layout)?;
+    }
     let mut children = Children::new(layout.clone(), options.log.clone())?;
     let mut monitor = Monitor::new(layout.clone());
     tokio::select! {
-        started = start::start(&mut children, &mut monitor, &printer) => started?,
+        started = async {
+            start::start(&mut children, &mut monitor, &printer).await?;
+            secure::create_users(&layout).await
+        } => started?,
         () = signals.wait() => {
             printer.print(&Event::Ending);
             return Ok(());

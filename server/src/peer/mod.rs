@@ -3,14 +3,18 @@
 pub mod address;
 pub(crate) mod clock;
 
+use std::error::Error;
 use std::time::Duration;
 
+use calamus_client::Credentials;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::{
     AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse, StatusRequest,
     StatusResponse,
 };
 use calamus_replication::Node;
+use calamus_tls::Rejected;
+use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
@@ -19,6 +23,19 @@ pub const FORWARDED_METADATA: &str = "calamus-forwarded";
 
 /// The connect timeout. Within a machine or data centre, connecting takes milliseconds.
 const CONNECT: Duration = Duration::from_secs(2);
+
+/// Global, because a process is one node or one user.
+static CREDENTIALS: Mutex<Option<Credentials>> = Mutex::new(None);
+
+/// Makes all later calls of this process use these credentials.
+pub(crate) fn act_as(credentials: Credentials) {
+    *CREDENTIALS.lock() = Some(credentials);
+}
+
+/// The credentials of this process. There are none by default.
+pub(crate) fn credentials() -> Credentials {
+    CREDENTIALS.lock().clone().unwrap_or_default()
+}
 
 /// Connects to the `Cluster` service at `address` (HOST:PORT).
 pub async fn connect(address: &str, within: Duration) -> Result<ClusterClient<Channel>, Status> {
@@ -32,12 +49,16 @@ pub async fn channel(address: &str, within: Duration) -> Result<Channel, Status>
         .map_err(|error| Status::invalid_argument(format!("{address} is not HOST:PORT: {error}")))?
         .connect_timeout(within.min(CONNECT))
         .tcp_nodelay(true);
-    let connecting = endpoint.connect().await;
-    connecting.map_err(|error| Status::unavailable(format!("no connection to {address}: {}", innermost(&error))))
+    let connecting = credentials().dialer().connect(endpoint).await;
+    connecting.map_err(|error| {
+        let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+        let code = if causes.any(|cause| cause.is::<Rejected>()) { Code::Unauthenticated } else { Code::Unavailable };
+        Status::new(code, format!("no connection to {address}: {}", innermost(&error)))
+    })
 }
 
 /// The root cause of an error: "Connection refused" rather than "transport error".
-pub fn innermost(error: &dyn std::error::Error) -> String {
+pub fn innermost(error: &dyn Error) -> String {
     let mut last = error;
     while let Some(deeper) = last.source() {
         last = deeper;
@@ -51,13 +72,28 @@ pub fn may_pass(error: &Status) -> bool {
     matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
 }
 
+/// Whether a node has refused this process's credentials, or its own certificate was refused.
+pub(crate) fn is_refusal(error: &Status) -> bool {
+    matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied)
+}
+
 /// Connects and makes one call, both within `limit`.
-async fn call<T, F>(address: &str, limit: Duration, send: impl FnOnce(ClusterClient<Channel>) -> F) -> Result<T, Status>
+async fn call<M, T, F>(
+    address: &str,
+    limit: Duration,
+    message: M,
+    send: impl FnOnce(ClusterClient<Channel>, Request<M>) -> F,
+) -> Result<T, Status>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
+    let call = async {
+        let channel = channel(address, limit).await?;
+        let request = credentials().request(&channel, message).await?;
+        send(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES), request).await
+    };
     // Boxed, so that the large connect future is not embedded in the future of every caller.
-    match tokio::time::timeout(limit, Box::pin(async { send(connect(address, limit).await?).await })).await {
+    match tokio::time::timeout(limit, Box::pin(call)).await {
         Ok(response) => response.map(Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded(format!("{address} did not answer within {} ms", limit.as_millis()))),
     }
@@ -65,22 +101,23 @@ where
 
 /// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.
 pub async fn status(address: &str, all_nodes: bool, limit: Duration) -> Result<StatusResponse, Status> {
-    call(address, limit, |mut client| async move { client.status(StatusRequest { all_nodes }).await }).await
+    call(address, limit, StatusRequest { all_nodes }, |mut client, request| async move { client.status(request).await })
+        .await
 }
 
 /// Adds a node to the cluster of the node at `address`.
 pub async fn add(address: &str, request: AddRequest, limit: Duration) -> Result<AddResponse, Status> {
-    call(address, limit, |mut client| async move { client.add(request).await }).await
+    call(address, limit, request, |mut client, request| async move { client.add(request).await }).await
 }
 
 /// Stops or resumes the admission of transactions on the node at `address`.
 pub async fn freeze(address: &str, request: FreezeRequest, limit: Duration) -> Result<FreezeResponse, Status> {
-    call(address, limit, |mut client| async move { client.freeze(request).await }).await
+    call(address, limit, request, |mut client, request| async move { client.freeze(request).await }).await
 }
 
 /// Sets the preferred seeding source of the node at `address`.
 pub async fn seed_from(address: &str, request: SeedFromRequest, limit: Duration) -> Result<SeedFromResponse, Status> {
-    call(address, limit, |mut client| async move { client.seed_from(request).await }).await
+    call(address, limit, request, |mut client, request| async move { client.seed_from(request).await }).await
 }
 
 /// The request that adds `node` to its cluster or updates its address.

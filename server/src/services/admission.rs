@@ -1,396 +1,130 @@
-//! Admission of connections and requests: everything between the listening socket and a service.
+//! The admission of requests: everything between a connection and a service.
 //!
-//! **Connections** ([`Connections`], [`Socket`]). A process without free file descriptors can neither create a journal
-//! segment nor reach its peers, so its consensus stalls. The highest descriptors are therefore reserved for the node.
-//! The kernel always assigns the lowest free descriptor, so that of a new connection is a lower bound for the open
-//! files.
+//! A request must be in the table of calls, and its caller must meet the need there ([`crate::access`]). It must then
+//! fit the node's descriptors and its client's limits. A refusal reaches no service.
 //!
-//! | descriptor of a new connection | action |
-//! | --- | --- |
-//! | below the reserved range | accept it |
-//! | in the reserved range | close the connection that has been idle longest, and take over its descriptor |
-//! | the same, but no connection is idle | accept it for peers and operators; reject data requests on it |
-//! | close to the limit | close it |
-//!
-//! The node never closes a connection from a peer or one with a request in flight, including a watch. A client whose
-//! idle connection was closed reconnects on its next request.
-//!
-//! **Requests** ([`Admission`]). Addresses get reused, so a client may reach a different cluster than it intends. It
-//! can name the expected cluster id in the metadata of each call. On a mismatch, the call is rejected with the reason
-//! `other_cluster` before a service sees it. Calls without an id are accepted. The check allocates nothing for an
-//! accepted call.
+//! Addresses get reused, so a client may reach a different cluster than it intends. It can name the expected cluster id
+//! in the metadata of each call. On a mismatch, the call is rejected with the reason `other_cluster`. Calls without an
+//! id are accepted.
 
-use std::collections::HashMap;
-use std::io::{self, ErrorKind, IoSlice};
-use std::os::fd::{AsFd, AsRawFd};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use calamus_disk::ids::ClusterId;
 use calamus_proto::CLUSTER_METADATA;
 use calamus_replication::error::{TxnError, reason};
-use futures::Stream;
-use futures::task::AtomicWaker;
-use http_body::{Body, Frame, SizeHint};
-use parking_lot::Mutex;
+use calamus_replication::node::service::CertifiedName;
 use pin_project_lite::pin_project;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
-use tonic::transport::server::Connected;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::{kv, status};
+use super::bodies::{Admitted, RequestBody, ResponseBody};
+use super::connections::{Connection, InFlight};
+use super::handshake::cut_soon;
+use super::limits::Limits;
+use super::status::{self, of_txn_error};
+use crate::access::caller::Who;
+use crate::access::calls::{Call, Need};
+use crate::access::{Access, Caller};
 
 /// The path prefix of all services for clients and operators. Their calls get the cluster id check.
 const PUBLIC_SERVICES: &str = "/calamus.v1.";
-/// The services that are rejected when descriptors run out. Peers and operators must still get through.
-const DATA_SERVICES: [&str; 3] = [kv::PATH_PREFIX, "/calamus.v1.Ranges/", "/calamus.v1.Watch/"];
-/// The service that only nodes use. It checks the cluster id itself.
-const PEER_SERVICE: &str = "/calamus.raft.v1.Raft/";
 
-/// A node warns at its start if its limit of open files is below this.
-const LOW_LIMIT: u64 = 4096;
-/// A quarter of the limit is reserved, clamped to this range and to half of the limit.
-const RESERVED: std::ops::RangeInclusive<u64> = 96..=512;
-/// Descriptors that stay unreserved at any limit, for the node's open files and a few connections.
-const MIN_UNRESERVED: u64 = 32;
-/// The pause after a failed accept.
-const PAUSE: Duration = Duration::from_millis(100);
-/// The minimum time between warnings about too many connections.
-const WARN_INTERVAL: Duration = Duration::from_secs(600);
-
-/// Raises the soft limit of open files as far as possible and returns it. Warns if it is still low.
-pub fn raise_limit() -> u64 {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        // Some systems reject more than 10,240, whatever hard limit they report.
-        let most = [limit.maximum, Some(10_240)];
-        let _ = most.into_iter().find(|most| {
-            most.is_none_or(|most| limit.current.is_some_and(|now| now < most))
-                && setrlimit(Resource::Nofile, Rlimit { current: *most, maximum: limit.maximum }).is_ok()
-        });
-    }
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    if limit < LOW_LIMIT {
-        tracing::warn!(
-            limit,
-            "this process may open few files, and each connection needs one: raise the hard limit (`LimitNOFILE=65536` of \
-             systemd, `ulimit -Hn`)"
-        );
-    }
-    limit
-}
-
-/// All connections of a node.
-pub struct Connections {
-    began: Instant,
-    /// The first descriptor of the reserved range.
-    reserved_from: u64,
-    /// Connections with this descriptor or a higher one are closed immediately.
-    closed_from: u64,
-    open: Mutex<OpenConnections>,
-    /// Failed accepts since the last check.
-    failed_accepts: AtomicU64,
-}
-
-#[derive(Default)]
-struct OpenConnections {
-    by_id: HashMap<u64, Arc<Connection>>,
-    last_id: u64,
-    /// The number of open connections at the last shortage of descriptors.
-    capacity: usize,
-    warned_at: Option<Instant>,
-}
-
-/// The state that a socket shares with its requests.
-#[derive(Default)]
-pub struct Connection {
-    id: u64,
-    all: Weak<Connections>,
-    /// The number of requests in flight.
-    requests: AtomicUsize,
-    /// When the last request ended, in milliseconds since `Connections::began`.
-    used: AtomicU64,
-    /// Another node is at the other end.
-    is_peer: AtomicBool,
-    /// The connection arrived during a shortage, and no idle connection could be closed for it.
-    over_capacity: bool,
-    closing: AtomicBool,
-    reader: AtomicWaker,
-}
-
-impl Connections {
-    /// Creates an empty set for a process that may open `limit` files.
-    pub fn new(limit: u64) -> Arc<Connections> {
-        let reserved = (limit / 4)
-            .clamp(*RESERVED.start(), *RESERVED.end())
-            .min(limit / 2)
-            .min(limit.saturating_sub(MIN_UNRESERVED));
-        Connections::within(limit - reserved, limit - reserved / 2)
-    }
-
-    fn within(reserved_from: u64, closed_from: u64) -> Arc<Connections> {
-        let (open, failed_accepts) = Default::default();
-        Arc::new(Connections { began: Instant::now(), reserved_from, closed_from, open, failed_accepts })
-    }
-
-    /// Returns the stream of admitted connections from `listener`.
-    pub fn accept(self: Arc<Self>, listener: TcpListener) -> impl Stream<Item = io::Result<Socket>> {
-        futures::stream::unfold((self, listener), async |(connections, listener)| {
-            loop {
-                match listener.accept().await {
-                    Ok((stream, _)) => {
-                        if let Some(socket) = connections.admit(stream).await {
-                            return Some((Ok(socket), (connections, listener)));
-                        }
-                    }
-                    // The client gave up while it was in the backlog.
-                    Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
-                    Err(error) => {
-                        connections.failed_accepts.fetch_add(1, Ordering::Relaxed);
-                        connections.close_idle(&error);
-                        tokio::time::sleep(PAUSE).await;
-                    }
-                }
-            }
-        })
-    }
-
-    /// Returns once accepts have failed for half a second: the machine is out of descriptors, or the limit was lowered.
-    pub(crate) async fn unable_to_accept(&self) {
-        loop {
-            self.failed_accepts.store(0, Ordering::Relaxed);
-            tokio::time::sleep(10 * PAUSE).await;
-            if self.failed_accepts.load(Ordering::Relaxed) >= 5 {
-                return;
-            }
-        }
-    }
-
-    /// Admits a connection if a descriptor can be spared for it.
-    async fn admit(self: &Arc<Self>, mut stream: TcpStream) -> Option<Socket> {
-        let mut has_capacity = true;
-        if descriptor(&stream) >= self.reserved_from {
-            has_capacity = self.close_idle(&"the limit of open files is near");
-            if has_capacity && let Some(moved) = self.unreserved_copy(&stream).await {
-                stream = moved;
-            }
-        }
-        if descriptor(&stream) >= self.closed_from {
-            return None;
-        }
-        let _ = stream.set_nodelay(true);
-        Some(Socket { stream, connection: self.add(!has_capacity) })
-    }
-
-    /// Duplicates `stream` onto a descriptor that a closing connection releases, waiting a few milliseconds at most.
-    ///
-    /// If the stream kept its reserved descriptor, later connections would take the released ones, and a flood would
-    /// fill the reserved range.
-    async fn unreserved_copy(&self, stream: &TcpStream) -> Option<TcpStream> {
-        tokio::task::yield_now().await;
-        for _ in 0..5 {
-            let copy = stream.as_fd().try_clone_to_owned().ok().filter(|copy| descriptor(copy) < self.reserved_from);
-            if let Some(copy) = copy {
-                return TcpStream::from_std(copy.into()).ok();
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        None
-    }
-
-    /// Closes the longest-idle connection, plus one per hundred open connections. Returns whether any was idle.
-    fn close_idle(&self, why: &dyn std::fmt::Display) -> bool {
-        let mut open = self.open.lock();
-        open.capacity = open.by_id.len();
-        let mut idle: Vec<_> = open.by_id.values().filter(|one| one.is_idle()).collect();
-        idle.sort_unstable_by_key(|one| one.used.load(Ordering::Relaxed));
-        idle.truncate(1 + open.by_id.len() / 100);
-        for one in &idle {
-            one.close();
-        }
-        let found = !idle.is_empty();
-        if open.warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL) {
-            open.warned_at = Some(Instant::now());
-            tracing::warn!(
-                connections = open.capacity,
-                %why,
-                "too many connections: the node closes those that are idle; raise the limit of open files (`LimitNOFILE=` of \
-                 systemd, `ulimit -Hn`), or look for a program that opens connections and does not close them"
-            );
-        }
-        found
-    }
-
-    /// Milliseconds since `began`.
-    fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn add(self: &Arc<Self>, over_capacity: bool) -> Arc<Connection> {
-        let mut open = self.open.lock();
-        open.last_id += 1;
-        let connection = Arc::new(Connection {
-            id: open.last_id,
-            all: Arc::downgrade(self),
-            used: AtomicU64::new(self.now()),
-            over_capacity,
-            ..Connection::default()
-        });
-        open.by_id.insert(connection.id, Arc::clone(&connection));
-        connection
-    }
-}
-
-fn descriptor(file: &impl AsRawFd) -> u64 {
-    u64::try_from(file.as_raw_fd()).unwrap_or(0)
-}
-
-impl Connection {
-    fn is_idle(&self) -> bool {
-        self.requests.load(Ordering::Acquire) == 0
-            && !self.is_peer.load(Ordering::Relaxed)
-            && !self.closing.load(Ordering::Relaxed)
-    }
-
-    /// Makes the socket's reader see the end of the stream.
-    fn close(&self) {
-        self.closing.store(true, Ordering::Release);
-        self.reader.wake();
-    }
-
-    /// Whether this connection still exceeds the capacity, because too few others have closed since it arrived.
-    fn is_over_capacity(&self) -> bool {
-        self.over_capacity
-            && self.all.upgrade().is_some_and(|all| {
-                let open = all.open.lock();
-                open.by_id.len() > open.capacity
-            })
-    }
-}
-
-/// A TCP connection that [`Connections`] can close.
-pub struct Socket {
-    stream: TcpStream,
-    connection: Arc<Connection>,
-}
-
-impl Drop for Socket {
-    fn drop(&mut self) {
-        if let Some(all) = self.connection.all.upgrade() {
-            all.open.lock().by_id.remove(&self.connection.id);
-        }
-    }
-}
-
-impl Connected for Socket {
-    type ConnectInfo = Arc<Connection>;
-
-    fn connect_info(&self) -> Arc<Connection> {
-        Arc::clone(&self.connection)
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        if read.is_pending() {
-            self.connection.reader.register(cx.waker());
-            if self.connection.closing.load(Ordering::Acquire) {
-                return Poll::Ready(Ok(()));
-            }
-        }
-        read
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
-
-/// Counts a request as in flight, from its arrival to the end of its response.
-struct InFlight(Arc<Connection>);
-
-impl InFlight {
-    fn begin(connection: &Arc<Connection>) -> InFlight {
-        connection.requests.fetch_add(1, Ordering::AcqRel);
-        InFlight(Arc::clone(connection))
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        if let Some(all) = self.0.all.upgrade() {
-            self.0.used.store(all.now(), Ordering::Relaxed);
-        }
-        self.0.requests.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-/// The layer in front of all services. It counts requests per connection, and rejects those that must not run.
+/// The layer in front of all services.
 #[derive(Clone)]
 pub struct Admission<S> {
     inner: S,
+    gate: Arc<Gate>,
+}
+
+struct Gate {
     /// The cluster id as 32 hex digits.
-    cluster: [u8; 32],
+    cluster: String,
+    access: Arc<Access>,
+    limits: Arc<Limits>,
 }
 
 impl<S> Admission<S> {
-    pub fn new(cluster: ClusterId, inner: S) -> Self {
-        Self { inner, cluster: cluster.to_string().as_bytes().try_into().expect("a cluster id has 32 hex digits") }
-    }
-
-    /// Returns the rejection for a call that names another cluster.
-    fn check_cluster(&self, headers: &HeaderMap) -> Option<Status> {
-        let mut named = headers.get_all(CLUSTER_METADATA).iter().map(HeaderValue::as_bytes);
-        let other = named.find(|id| !id.is_empty() && !id.eq_ignore_ascii_case(&self.cluster))?;
-        let message = format!(
-            "this node belongs to cluster {}, and the call is for cluster {}: another cluster has taken over this \
-             address; nothing was changed; use the addresses of your cluster, or restart your program to use this one",
-            String::from_utf8_lossy(&self.cluster),
-            String::from_utf8_lossy(other).escape_debug().take(64).collect::<String>(),
-        );
-        Some(status::with_detail(
-            Code::FailedPrecondition,
-            TxnError::invalid(reason::OTHER_CLUSTER, message).to_detail(),
-        ))
+    pub fn new(cluster: ClusterId, access: Arc<Access>, limits: Arc<Limits>, inner: S) -> Self {
+        Self { inner, gate: Arc::new(Gate { cluster: cluster.to_string(), access, limits }) }
     }
 }
 
-impl<S, A, B> Service<Request<A>> for Admission<S>
-where
-    S: Service<Request<A>, Response = Response<B>>,
-{
-    type Response = Response<ResponseBody<B>>;
+impl Gate {
+    fn admit(&self, request: &Request<Body>) -> Result<Admitted, Status> {
+        let call =
+            Call::find(request.uri().path()).ok_or_else(|| Status::unimplemented("this node has no such call"))?;
+        let connection = request.extensions().get::<Arc<Connection>>().expect("the server adds the connection");
+        let (origin, in_flight) =
+            (connection.origin.get().expect("the handshake is over"), InFlight::begin(connection));
+        let caller = Caller::admit(&self.access, (origin.address, &origin.proof), call, request.headers());
+        let caller = caller.map_err(|error| {
+            if call.need == Need::Node {
+                // A peer keeps its connection for ever, even after it has got the right files.
+                cut_soon(connection, |_| true);
+            }
+            of_txn_error(&error)
+        })?;
+        let is_peer = call.need == Need::Node || caller.is_node();
+        if call.need == Need::Node {
+            connection.is_peer.store(true, Ordering::Relaxed);
+        } else if call.need == Need::Data && connection.is_over_capacity() {
+            // Peers and operators must still get through.
+            return Err(overloaded());
+        }
+        if call.path.starts_with(PUBLIC_SERVICES)
+            && let Some(rejection) = check_cluster(self.cluster.as_bytes(), request.headers())
+        {
+            return Err(rejection);
+        }
+        let ticket = (!is_peer).then(|| self.limits.admit(origin, &caller, call.is_stream)).transpose();
+        let ticket = ticket.map_err(|error| of_txn_error(&caller.refuse(error)))?;
+        Ok(Admitted { call, caller, ticket, _in_flight: in_flight })
+    }
+}
+
+/// Returns the rejection for a call that names another cluster.
+fn check_cluster(ours: &[u8], headers: &HeaderMap) -> Option<Status> {
+    let mut named = headers.get_all(CLUSTER_METADATA).iter().map(HeaderValue::as_bytes);
+    let other = named.find(|id| !id.is_empty() && !id.eq_ignore_ascii_case(ours))?;
+    let message = format!(
+        "this node belongs to cluster {}, and the call is for cluster {}: another cluster has taken over this \
+         address; nothing was changed; use the addresses of your cluster, or restart your program to use this one",
+        String::from_utf8_lossy(ours),
+        String::from_utf8_lossy(other).escape_debug().take(64).collect::<String>(),
+    );
+    Some(status::with_detail(Code::FailedPrecondition, TxnError::invalid(reason::OTHER_CLUSTER, message).to_detail()))
+}
+
+fn overloaded() -> Status {
+    of_txn_error(&TxnError::not_committed(
+        reason::OVERLOADED,
+        "this node has too many connections for its limit of open files; nothing was changed, send it to another node, or \
+         close connections that are not needed",
+    ))
+}
+
+/// Gives the handler what it needs of the admission, and counts the bytes of the request.
+fn prepare(mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
+    if admitted.caller.is_active() {
+        request.extensions_mut().insert(admitted.caller.clone());
+    }
+    if let Who::Node(Some(name)) = admitted.caller.who() {
+        request.extensions_mut().insert(CertifiedName(name.clone()));
+    }
+    let Some(ticket) = &admitted.ticket else { return request };
+    if admitted.call.is_stream {
+        request.extensions_mut().insert(ticket.clone());
+    }
+    request.map(|body| Body::new(RequestBody { body, ticket: ticket.clone(), caller: admitted.caller.clone() }))
+}
+
+impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for Admission<S> {
+    type Response = Response<ResponseBody>;
     type Error = S::Error;
     type Future = ResponseFuture<S::Future>;
 
@@ -398,30 +132,11 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<A>) -> ResponseFuture<S::Future> {
-        let (connection, path) = (request.extensions().get::<Arc<Connection>>(), request.uri().path());
-        let in_flight = connection.map(InFlight::begin);
-        let mut rejection = None;
-        if let Some(connection) = connection {
-            if path.starts_with(PEER_SERVICE) {
-                connection.is_peer.store(true, Ordering::Relaxed);
-            } else if DATA_SERVICES.iter().any(|service| path.starts_with(service)) && connection.is_over_capacity() {
-                rejection = Some(overloaded());
-            }
-        }
-        if path.starts_with(PUBLIC_SERVICES) {
-            rejection = rejection.or_else(|| self.check_cluster(request.headers()));
-        }
-        ResponseFuture { work: rejection.is_none().then(|| self.inner.call(request)), rejection, request: in_flight }
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
+        let admitted = self.gate.admit(&request);
+        let work = admitted.as_ref().ok().map(|admitted| self.inner.call(prepare(request, admitted)));
+        ResponseFuture { work, admitted: Some(admitted) }
     }
-}
-
-fn overloaded() -> Status {
-    status::of_txn_error(&TxnError::not_committed(
-        reason::OVERLOADED,
-        "this node has too many connections for its limit of open files; nothing was changed, send it to another node, or \
-         close connections that are not needed",
-    ))
 }
 
 pin_project! {
@@ -429,55 +144,51 @@ pin_project! {
     pub struct ResponseFuture<F> {
         #[pin]
         work: Option<F>,
-        rejection: Option<Status>,
-        request: Option<InFlight>,
+        admitted: Option<Result<Admitted, Status>>,
     }
 }
 
-impl<F, B, E> Future for ResponseFuture<F>
-where
-    F: Future<Output = Result<Response<B>, E>>,
-{
-    type Output = Result<Response<ResponseBody<B>>, E>;
+impl<F: Future<Output = Result<Response<Body>, E>>, E> Future for ResponseFuture<F> {
+    type Output = Result<Response<ResponseBody>, E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
-        if let Some(work) = this.work.as_pin_mut() {
-            let response = ready!(work.poll(cx))?;
-            let request = this.request.take();
-            return Poll::Ready(Ok(response.map(|body| ResponseBody { body: Some(body), request })));
-        }
-        let rejection = this.rejection.take().expect("a rejected request is polled only once");
-        Poll::Ready(Ok(rejection.into_http::<()>().map(|()| ResponseBody { body: None, request: None })))
-    }
-}
-
-pin_project! {
-    /// A response body that keeps its request in flight until it is dropped.
-    pub struct ResponseBody<B> {
-        #[pin]
-        body: Option<B>,
-        request: Option<InFlight>,
-    }
-}
-
-impl<B: Body<Data = Bytes>> Body for ResponseBody<B> {
-    type Data = Bytes;
-    type Error = B::Error;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        self.project().body.as_pin_mut().map_or(Poll::Ready(None), |body| body.poll_frame(cx))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Body::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), Body::size_hint)
+        let response = match this.work.as_pin_mut() {
+            Some(work) => ready!(work.poll(cx))?,
+            None => Response::default(),
+        };
+        Poll::Ready(Ok(match this.admitted.take().expect("a finished future is not polled again") {
+            Ok(admitted) => admitted.answer(response),
+            Err(rejection) => rejection.into_http(),
+        }))
     }
 }
 
 #[cfg(test)]
-#[path = "admission_test.rs"]
-mod admission_test;
+mod tests {
+    use calamus_proto::v1::error_detail::OutcomeClass;
+
+    use super::*;
+
+    #[test]
+    fn only_a_call_that_names_another_cluster_is_rejected() {
+        let rejection = |names: &[&'static str]| {
+            let mut headers = HeaderMap::new();
+            for name in names {
+                headers.append(CLUSTER_METADATA, HeaderValue::from_static(name));
+            }
+            check_cluster(ClusterId(0xabc).to_string().as_bytes(), &headers)
+        };
+        let (ours, theirs) = ("00000000000000000000000000000abc", "00000000000000000000000000000abd");
+        for taken in [&[][..], &[""], &[ours], &["00000000000000000000000000000ABC"]] {
+            assert!(rejection(taken).is_none(), "{taken:?}");
+        }
+        for refused in [&[theirs][..], &["abc"], &[ours, theirs]] {
+            let status = rejection(refused).expect("another cluster");
+            assert_eq!(status.code(), Code::FailedPrecondition);
+            let detail = status::detail_of(&status);
+            assert_eq!((detail.outcome(), detail.reason.as_str()), (OutcomeClass::NotCommitted, "other_cluster"));
+            assert!(detail.message.contains(ours) && !detail.retryable, "{}", detail.message);
+        }
+    }
+}

@@ -21,6 +21,7 @@ use tracing::{info, warn};
 
 use super::seed_stream::{self, SeedStream};
 use super::status::of_run_error;
+use crate::access::Caller;
 use crate::backup::describe;
 use crate::backup::error::RunError;
 use crate::backup::runs::{Run, Runs, work};
@@ -60,6 +61,7 @@ impl Backup for BackupService {
     type StreamStream = SeedStream;
 
     async fn run(&self, request: Request<RunBackupRequest>) -> Result<Response<Self::RunStream>, Status> {
+        Caller::of(&request).about(|| format!("{:?} to {:?}", request.get_ref().kind(), request.get_ref().target));
         let request = request.into_inner();
         let (sender, receiver) = mpsc::channel(EVENTS);
         let (engine, targets) = (self.node.engine().clone(), self.targets.clone());
@@ -72,6 +74,7 @@ impl Backup for BackupService {
     }
 
     async fn list(&self, request: Request<ListBackupsRequest>) -> Result<Response<ListBackupsResponse>, Status> {
+        Caller::of(&request).about(|| request.get_ref().target.clone());
         let (targets, target) = (self.targets.clone(), request.into_inner().target);
         let found = blocking(move || Ok(describe::catalog(&targets.open(&target, None)?.list()?))).await?;
         Ok(Response::new(found))

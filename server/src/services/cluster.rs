@@ -1,29 +1,36 @@
 //! `calamus.v1.Cluster`: status and membership.
 //!
 //! A follower forwards leader-only calls to the leader. A node that receives a forwarded call and is not the leader
-//! rejects it, so calls never loop.
+//! rejects it, so calls never loop. The leader sees the follower as the caller, so the follower checks the user.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_proto::v1::cluster_server::Cluster;
 use calamus_proto::v1::{
     AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, NodeStatus, ObserveRequest,
-    PromoteRequest, Quorum, RemoveRequest, RemoveResponse, ReplaceRequest, Role, SeedFromRequest, SeedFromResponse,
-    StatusRequest, StatusResponse, TransferRequest, TransferResponse,
+    Privilege, PromoteRequest, Quorum, RemoveRequest, RemoveResponse, ReplaceRequest, Role, SeedFromRequest,
+    SeedFromResponse, StatusRequest, StatusResponse, TransferRequest, TransferResponse,
 };
 use calamus_proto::{CLUSTER_METADATA, ERROR_DETAIL_METADATA};
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Node, NodeError};
+use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
 
+use crate::access::caller::Who;
+use crate::access::{Access, Caller};
 use crate::backup::schedule;
 use crate::peer::{self, FORWARDED_METADATA, mark_forwarded};
 use crate::seeding::{PreferredSource, SeedPreference};
-use crate::services::status::{of_node_error, with_detail};
+use crate::services::status::{of_node_error, of_txn_error, with_detail};
 
 /// The timeout for another node's status. A hung node must not block the status of the whole cluster.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Each status of all members opens a connection to every one of them, and any user may ask for it.
+static SURVEYS: Semaphore = Semaphore::const_new(32);
 
 /// The timeout for a forwarded call, slightly longer than the leader's own timeout for a membership change.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,12 +39,14 @@ pub struct ClusterService {
     pub node: Node,
     /// Stores the preferred seeding source.
     pub wishes: SeedPreference,
+    pub access: Arc<Access>,
 }
 
 /// Calls `Node::$call` locally, and forwards the request if another node is the leader.
 macro_rules! on_leader {
     ($self:ident, $request:ident, $call:ident) => {{
         let forwarded = $request.metadata().contains_key(FORWARDED_METADATA);
+        described(&$request).require_current(|_| Ok(())).await.map_err(|error| of_txn_error(&error))?;
         let message = $request.into_inner();
         match $self.node.$call(message.clone()).await {
             Ok(response) => Ok(Response::new(response)),
@@ -59,6 +68,45 @@ macro_rules! on_leader {
     }};
 }
 
+/// The caller of a membership call, whose request is its subject in the audit log.
+fn described<T: std::fmt::Debug>(request: &Request<T>) -> Caller {
+    let caller = Caller::of(request);
+    caller.about(|| format!("{:?}", request.get_ref()));
+    caller
+}
+
+/// A node adds itself only under the name in its certificate.
+fn check_own_name(request: &Request<AddRequest>) -> Result<(), Status> {
+    let (caller, wanted) = (described(request), &request.get_ref().name);
+    match caller.who() {
+        Who::Node(Some(name)) if **name != *wanted && !request.metadata().contains_key(FORWARDED_METADATA) => {
+            let text = format!("the certificate of the node {name:?} does not speak for the node {wanted:?}");
+            Err(of_txn_error(&caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text))))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The part of a status that a client needs to find a working node.
+fn for_routing(status: NodeStatus) -> NodeStatus {
+    let NodeStatus { name, raft_id, address, role, term, leader, leader_address, cluster_id, .. } = status;
+    let (voter, unreachable, working) = (status.voter, status.unreachable, status.working);
+    NodeStatus {
+        name,
+        raft_id,
+        address,
+        role,
+        term,
+        leader,
+        leader_address,
+        cluster_id,
+        voter,
+        unreachable,
+        working,
+        ..NodeStatus::default()
+    }
+}
+
 /// The connection to the leader failed, so the call was never sent.
 fn leader_unreachable(leader: &str, error: &Status) -> Status {
     let message = format!("the leader at {leader} cannot be reached: {}", error.message());
@@ -77,7 +125,8 @@ fn forward_failed(leader: &str, error: Status) -> Status {
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let node = self.node.status();
+        let _survey = if request.get_ref().all_nodes { SURVEYS.acquire().await.ok() } else { None };
+        let node = NodeStatus { security: Some(self.access.status()), ..self.node.status() };
         let is_seeding = node.seeding.is_some() && node.role() == Role::Outside;
         let members = match request.get_ref().all_nodes {
             false => Vec::new(),
@@ -88,10 +137,17 @@ impl Cluster for ClusterService {
         };
         let backups = schedule::record::all(&self.node).await;
         let quorum = quorum_of(&members);
+        let sees_all =
+            Caller::of(&request).with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()));
+        if !sees_all.map_err(|error| of_txn_error(&error))? {
+            let (node, members) = (Some(for_routing(node)), members.into_iter().map(for_routing).collect());
+            return Ok(Response::new(StatusResponse { node, members, backups: Vec::new(), quorum }));
+        }
         Ok(Response::new(StatusResponse { node: Some(node), members, backups, quorum }))
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
+        check_own_name(&request)?;
         on_leader!(self, request, add)
     }
 
@@ -116,10 +172,12 @@ impl Cluster for ClusterService {
     }
 
     async fn freeze(&self, request: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
+        described(&request);
         Ok(Response::new(self.node.freeze(request.into_inner().frozen).await))
     }
 
     async fn seed_from(&self, request: Request<SeedFromRequest>) -> Result<Response<SeedFromResponse>, Status> {
+        described(&request);
         let wish: PreferredSource = request.into_inner().from.parse().map_err(Status::invalid_argument)?;
         if let PreferredSource::Place(place) = &wish {
             return Err(Status::invalid_argument(format!(

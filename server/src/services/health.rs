@@ -16,8 +16,15 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// The full names of the services whose health is reported, and "" for the node as a whole.
-const HEALTH_NAMES: [&str; 6] =
-    ["", "calamus.v1.Kv", "calamus.v1.Ranges", "calamus.v1.Watch", "calamus.v1.Cluster", "calamus.v1.Backup"];
+const HEALTH_NAMES: [&str; 7] = [
+    "",
+    "calamus.v1.Kv",
+    "calamus.v1.Ranges",
+    "calamus.v1.Watch",
+    "calamus.v1.Cluster",
+    "calamus.v1.Backup",
+    "calamus.v1.Auth",
+];
 
 /// SERVING as long as the process answers.
 const LIVENESS: &str = "liveness";

@@ -5,7 +5,7 @@ use calamus_proto::v1::kv_server::{Kv, KvServer};
 use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
     CloseSessionRequest, CloseSessionResponse, Consistency, GetRequest, GetResponse, ListTreesRequest,
-    ListTreesResponse, OpenSessionRequest, OpenSessionResponse, ResolveRequest, ResolveResponse, ScanRequest,
+    ListTreesResponse, OpenSessionRequest, OpenSessionResponse, Range, ResolveRequest, ResolveResponse, ScanRequest,
     SplitRequest, SplitResponse, TreeInfo, TxnRequest, TxnResponse, TxnStreamRequest, TxnStreamResponse,
 };
 use calamus_replication::Node;
@@ -14,7 +14,9 @@ use calamus_replication::leader::execute::range::KeyRange;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{get, read_pool, scan, txn_stream};
+use super::{get, permitted, read_pool, scan, txn_stream};
+use crate::access::Caller;
+use crate::access::rights::{Action, Rights};
 use crate::config::faults;
 use crate::services::status::of_txn_error;
 
@@ -40,43 +42,50 @@ pub fn consistency(number: i32) -> Result<Consistency, TxnError> {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
-        reply(self.node.txn(request.into_inner()).await)
+        reply(permitted::txn(&self.node, &Caller::of(&request), request.into_inner()).await)
     }
 
     async fn txn_stream(&self, request: Request<Streaming<TxnStreamRequest>>) -> Reply<BoxStream<TxnStreamResponse>> {
-        reply(Ok(txn_stream::start(self.node.clone(), request.into_inner())))
+        reply(Ok(txn_stream::start(self.node.clone(), request)))
     }
 
     async fn open_session(&self, request: Request<OpenSessionRequest>) -> Reply<OpenSessionResponse> {
-        reply(self.node.open_session(request.into_inner()).await)
+        reply(permitted::open_session(&self.node, &Caller::of(&request), request.into_inner()).await)
     }
 
     async fn close_session(&self, request: Request<CloseSessionRequest>) -> Reply<CloseSessionResponse> {
-        reply(self.node.close_session(request.into_inner()).await)
+        reply(permitted::close_session(&self.node, &Caller::of(&request), request.into_inner()).await)
     }
 
     async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<ResolveResponse> {
-        reply(self.node.resolve(request.into_inner()).await)
+        reply(permitted::resolve(&self.node, &Caller::of(&request), request.into_inner()).await)
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
+        let GetRequest { tree, key, .. } = request.get_ref();
+        require(&request, || {
+            let (tree, key) = (tree.clone(), key.clone());
+            move |rights: &Rights| rights.key(Action::Read, &tree, &key)
+        })?;
         reply(get::run(&self.node, request.into_inner(), std::future::ready(())).await)
     }
 
     type ScanStream = scan::ScanStream;
 
     async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
+        require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
         reply(scan::start(&self.node, request.into_inner()).await)
     }
 
     async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
-        reply(self.trees(request.into_inner()).await)
+        reply(self.trees(&Caller::of(&request), request.into_inner()).await)
     }
 }
 
 #[tonic::async_trait]
 impl Ranges for KvService {
     async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
+        require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
         reply(self.first_part(request.into_inner()).await)
     }
 }
@@ -85,6 +94,21 @@ type Reply<T> = Result<Response<T>, Status>;
 
 fn reply<T>(result: Result<T, TxnError>) -> Reply<T> {
     result.map(Response::new).map_err(|error| of_txn_error(&error))
+}
+
+/// Checks a read now, and again before each message of its answer.
+pub fn require<T, C>(request: &Request<T>, check: impl FnOnce() -> C) -> Result<(), Status>
+where
+    C: Fn(&Rights) -> Result<(), String> + Send + Sync + 'static,
+{
+    Caller::of(request).require_throughout(check).map_err(|error| of_txn_error(&error))
+}
+
+fn require_range<T>(request: &Request<T>, tree: &str, range: Option<&Range>) -> Result<(), Status> {
+    require(request, || {
+        let (tree, range) = (tree.to_owned(), range.cloned());
+        move |rights: &Rights| rights.range(Action::Read, &tree, range.as_ref())
+    })
 }
 
 impl KvService {
@@ -100,17 +124,25 @@ impl KvService {
         Ok(SplitResponse { first: Some(first.or(range).unwrap_or_default()), rest })
     }
 
-    async fn trees(&self, request: ListTreesRequest) -> Result<ListTreesResponse, TxnError> {
+    /// A user sees the trees that a grant concerns, and the sizes of those that it may read whole.
+    async fn trees(&self, caller: &Caller, request: ListTreesRequest) -> Result<ListTreesResponse, TxnError> {
         let seen = request.at_least.unwrap_or_default();
         let (txn, read_point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
         // The number of trees is unbounded, so list them in the read pool.
         let listed = read_pool::run(move || txn.trees()).await?;
-        let trees = listed
+        let mut trees: Vec<TreeInfo> = listed
             .map_err(scan::read_failed)?
             .into_iter()
             .filter(|(name, _)| request.include_system || !name.starts_with('$'))
             .map(|(name, state)| TreeInfo { name, entries: state.entries, pages: state.pages })
             .collect();
+        caller.with_user(|user| {
+            let Some((_, rights)) = user else { return };
+            trees.retain(|tree| rights.knows_tree(&tree.name));
+            for tree in trees.iter_mut().filter(|tree| rights.range(Action::Read, &tree.name, None).is_err()) {
+                (tree.entries, tree.pages) = (0, 0);
+            }
+        })?;
         Ok(ListTreesResponse { trees, read_point: Some(read_point) })
     }
 }

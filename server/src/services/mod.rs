@@ -1,7 +1,7 @@
 //! The gRPC services of a node, all served on one port.
 //!
-//! A request passes `admission.rs`, then `shortcut.rs` (for `Kv`) or the router, and then the file of its service, which
-//! calls [`Node`]. [`status`] converts errors.
+//! A connection passes `connections.rs` and `handshake.rs`. A request passes `admission.rs`, then `shortcut.rs` (for `Kv`)
+//! or the router, and then the file of its service, which calls [`Node`]. [`status`] converts errors.
 //!
 //! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Watch` and `Backup` to 4 MiB. The transport
 //!   rejects a longer message before reading it.
@@ -17,18 +17,24 @@
 //!    the membership belongs in a method of [`Node`]. Use `on_leader!` in `cluster.rs` for a call that only the leader
 //!    can run, and `read_pool::run` for a read that may wait for the disk.
 //! 3. Convert errors with [`status`], so that the client learns whether anything was committed.
-//! 4. For a new service, also add it to [`routes`] and to `HEALTH_NAMES` in `health.rs`. If it serves application data,
-//!    add it to `DATA_SERVICES` in `admission.rs`.
+//! 4. Add a line with the right that it needs to `access/calls.rs`. A call on data checks its keys with its `Caller`, as
+//!    in `kv.rs`. Also add a new service to `routes_with` and to `HEALTH_NAMES` in `health.rs`.
 //! 5. Add a method to the `client` crate, a command to `cli/` if operators need one, and a test to `server/tests/`.
 //!
-//! A call between nodes goes into `raft.proto` instead, and is served by `replication/src/node/service.rs`.
+//! A call between nodes goes into `raft.proto` instead, needs that line too, and is served by `replication/src/node/service.rs`.
 
 pub(crate) mod admission;
+mod auth;
 mod backup;
+mod bodies;
 mod cluster;
+pub(crate) mod connections;
 mod get;
+pub(crate) mod handshake;
 mod health;
 mod kv;
+pub(crate) mod limits;
+mod permitted;
 mod read_pool;
 mod scan;
 mod seed_stream;
@@ -37,7 +43,10 @@ pub mod status;
 mod txn_stream;
 mod watch;
 
+use std::sync::Arc;
+
 use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::auth_server::AuthServer;
 use calamus_proto::v1::backup_server::BackupServer;
 use calamus_proto::v1::cluster_server::ClusterServer;
 use calamus_proto::v1::ranges_server::RangesServer;
@@ -45,15 +54,27 @@ use calamus_proto::v1::watch_server::WatchServer;
 use calamus_replication::Node;
 use tonic::service::Routes;
 
+use crate::access::Access;
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
 use crate::seeding::SeedPreference;
 use crate::watch::Watches;
 pub use health::Health;
 
-/// Builds all services of `node`, and the handle that sets their health. Health starts as NOT_SERVING.
+/// Builds all services of `node`, and the handle that sets their health. Health starts as NOT_SERVING. The
+/// services admit every caller: TLS and access control belong to `calamus serve`.
 pub async fn routes(
     node: &Node,
+    targets: Targets,
+    runs: Runs,
+    wishes: SeedPreference,
+) -> Result<(Routes, Health), tonic_reflection::server::Error> {
+    routes_with(node, &Access::plain(node), targets, runs, wishes).await
+}
+
+pub(crate) async fn routes_with(
+    node: &Node,
+    access: &Arc<Access>,
     targets: Targets,
     runs: Runs,
     wishes: SeedPreference,
@@ -68,7 +89,7 @@ pub async fn routes(
     // Many tools still use only the v1alpha reflection protocol.
     let (reflection, reflection_alpha) = (described().build_v1()?, described().build_v1alpha()?);
     let ranges = RangesServer::new(kv::KvService { node: node.clone() });
-    let cluster = ClusterServer::new(cluster::ClusterService { node: node.clone(), wishes })
+    let cluster = ClusterServer::new(cluster::ClusterService { node: node.clone(), wishes, access: access.clone() })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let backup = BackupServer::new(backup::BackupService::new(node.clone(), targets, runs))
@@ -81,6 +102,7 @@ pub async fn routes(
         .add_service(watch)
         .add_service(cluster)
         .add_service(backup)
+        .add_service(AuthServer::new(auth::AuthService { node: node.clone(), access: access.clone() }))
         .add_service(node.raft_server())
         .add_service(health_server)
         .add_service(reflection)

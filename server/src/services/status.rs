@@ -3,6 +3,7 @@
 //! | class | code |
 //! | --- | --- |
 //! | the request itself is wrong | INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE |
+//! | the caller is not identified, or lacks a right | UNAUTHENTICATED, PERMISSION_DENIED |
 //! | nothing changed, and the cause is transient | UNAVAILABLE, RESOURCE_EXHAUSTED, ABORTED, DEADLINE_EXCEEDED |
 //! | the outcome is unknown | DEADLINE_EXCEEDED on a timeout, NOT_FOUND when its session is gone, else UNKNOWN |
 //! | a storage failure | INTERNAL |
@@ -72,6 +73,7 @@ pub fn of_run_error(error: &RunError) -> Status {
 fn code_of_chain(error: &ChainError) -> (Code, &'static str, bool) {
     match error {
         ChainError::Store(StoreError::Storage(_)) => (Code::Internal, reason::STORAGE, false),
+        ChainError::Store(StoreError::Key(_)) => (Code::FailedPrecondition, reason::REFUSED, false),
         ChainError::Store(_) => (Code::Unavailable, reason::UNREACHABLE, true),
         _ => (Code::FailedPrecondition, reason::REFUSED, false),
     }
@@ -104,7 +106,10 @@ fn code_of(error: &TxnError) -> Code {
         reason::TREE_EXISTS => Code::AlreadyExists,
         reason::NOT_AN_INTEGER | reason::TREE_KIND => Code::FailedPrecondition,
         reason::OVERFLOW | reason::RESULT_TOO_LARGE => Code::OutOfRange,
-        reason::SYSTEM_TREE => Code::PermissionDenied,
+        reason::SYSTEM_TREE | reason::PERMISSION_DENIED | reason::NOT_A_NODE => Code::PermissionDenied,
+        reason::TLS_REQUIRED | reason::BAD_CERTIFICATE | reason::NOT_SIGNED_IN => Code::Unauthenticated,
+        reason::UNKNOWN_USER | reason::BAD_TOKEN | reason::BAD_CREDENTIALS => Code::Unauthenticated,
+        reason::SLOW_DOWN | reason::CLIENT_LIMIT => Code::ResourceExhausted,
         reason::RESOLVED | reason::SEQUENCE_REUSED => Code::FailedPrecondition,
         reason::SESSION_FULL | reason::TOO_MANY_SESSIONS => Code::ResourceExhausted,
         reason::OVERLOADED | reason::DISK_FULL => Code::ResourceExhausted,

@@ -6,12 +6,16 @@
 //!   keeps a snapshot or a place in a shared queue.
 //! - **Memory.** A call keeps its slots until the transport takes its answer. Without a free slot no call starts, and
 //!   the node reads no further message. HTTP/2 flow control then stops the client.
+//! - **Rights** and the client's limits are checked for each call. A refusal leaves the stream open.
 //! - **A bad message** ends the stream, but only after all earlier calls are answered.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use calamus_proto::STREAM_SLOTS;
-use calamus_proto::v1::{StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse, stream_answer, stream_call};
+use calamus_proto::v1::{
+    GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse, stream_answer, stream_call,
+};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use futures::StreamExt;
@@ -20,9 +24,12 @@ use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
-use super::{get, status};
+use super::limits::{HeldAnswer, Ticket};
+use super::{get, permitted, status};
+use crate::access::Caller;
+use crate::access::rights::{Action, Rights};
 
 /// The size limit of a message that has several answers.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -33,12 +40,13 @@ const LARGE_VALUES: usize = 8;
 const YIELD_EVERY: usize = 128;
 
 /// Starts the task that serves a stream, and returns its answers.
-pub fn start(node: Node, requests: Streaming<TxnStreamRequest>) -> BoxStream<TxnStreamResponse> {
+pub fn start(node: Node, request: Request<Streaming<TxnStreamRequest>>) -> BoxStream<TxnStreamResponse> {
+    let (caller, ticket) = (Caller::of(&request), request.extensions().get::<Arc<Ticket>>().cloned());
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         tokio::select! {
             () = responses.closed() => {}
-            served = serve(&node, requests, &responses) => {
+            served = serve(&node, &caller, ticket.as_deref(), request.into_inner(), &responses) => {
                 if let Err(status) = served {
                     let _ = responses.send(Err(status)).await;
                 }
@@ -50,22 +58,24 @@ pub fn start(node: Node, requests: Streaming<TxnStreamRequest>) -> BoxStream<Txn
 
 async fn serve(
     node: &Node,
+    caller: &Caller,
+    ticket: Option<&Ticket>,
     mut requests: Streaming<TxnStreamRequest>,
     responses: &mpsc::Sender<Result<TxnStreamResponse, Status>>,
 ) -> Result<(), Status> {
     let large_values = Semaphore::new(LARGE_VALUES);
     // A call passes through these three in order.
     let (mut waiting, mut running, mut finished) =
-        (VecDeque::<StreamCall>::new(), FuturesUnordered::new(), VecDeque::new());
-    let (mut taken_slots, mut end) = (0, None);
+        (VecDeque::<WaitingCall>::new(), FuturesUnordered::new(), VecDeque::new());
+    let (mut taken_slots, mut unanswered_bytes, mut end) = (0, 0, None);
     loop {
         while taken_slots < STREAM_SLOTS
             && let Some(call) = waiting.pop_front()
         {
-            let slots = call.request.as_ref().map_or(1, stream_call::Request::slots);
+            let slots = call.call.request.as_ref().map_or(1, stream_call::Request::slots);
             taken_slots += slots;
             // tokio's own budget would cut a batch of answers into small messages.
-            running.push(tokio::task::unconstrained(run(node, call, slots, &large_values)));
+            running.push(tokio::task::unconstrained(run(node, (caller, ticket), call, slots, &large_values)));
         }
         tokio::select! {
             // Collect all answers that are ready before sending any.
@@ -78,12 +88,22 @@ async fn serve(
             }
             Ok(permit) = responses.reserve(), if !finished.is_empty() => {
                 let count = next_message_length(&finished);
+                let bytes = finished.range(..count).map(|call| call.bytes).sum();
+                unanswered_bytes -= bytes;
+                ticket.inspect(|ticket| ticket.release(bytes));
                 let calls = finished.drain(..count).inspect(|call| taken_slots -= call.slots);
                 permit.send(Ok(TxnStreamResponse { answers: calls.map(|call| call.answer).collect() }));
             }
             message = requests.message(), if end.is_none() && taken_slots < STREAM_SLOTS => match message {
                 Ok(Some(message)) if message.calls.len() > STREAM_SLOTS => end = Some(Err(too_many(message.calls.len()))),
-                Ok(Some(message)) => waiting = message.calls.into(),
+                Ok(Some(message)) => {
+                    waiting = message.calls.into_iter().map(|call| WaitingCall { bytes: call.encoded_len(), call, refusal: None }).collect();
+                    unanswered_bytes += waiting.iter().map(|call| call.bytes).sum::<usize>();
+                    if let Some(Err(error)) = ticket.map(|ticket| ticket.keep(unanswered_bytes)) {
+                        let refusal = Arc::new(caller.refuse(error));
+                        waiting.iter_mut().for_each(|call| call.refusal = Some(refusal.clone()));
+                    }
+                }
                 last => end = Some(last.map(drop)),
             },
             else => return end.unwrap_or(Ok(())),
@@ -91,32 +111,77 @@ async fn serve(
     }
 }
 
+struct WaitingCall {
+    call: StreamCall,
+    /// The size of its request.
+    bytes: usize,
+    /// The limit that its client had reached when it arrived.
+    refusal: Option<Arc<TxnError>>,
+}
+
 /// An answer that waits for the transport, with the resources that its call still holds.
 struct FinishedCall<'a> {
     answer: StreamAnswer,
     slots: usize,
+    /// The size of its request.
+    bytes: usize,
     _large_value: Option<SemaphorePermit<'a>>,
+    _held: Option<HeldAnswer>,
 }
 
-async fn run<'a>(node: &Node, call: StreamCall, slots: usize, large_values: &'a Semaphore) -> FinishedCall<'a> {
-    let mut large_value = None;
-    let result = match call.request {
-        Some(stream_call::Request::Txn(txn)) => node.txn(txn).await.map(stream_answer::Result::Txn),
-        Some(stream_call::Request::Get(get)) => {
-            let memory = async { large_value = large_values.acquire().await.ok() };
-            get::run(node, get, memory).await.map(stream_answer::Result::Get)
+async fn run<'a>(
+    node: &Node,
+    (caller, ticket): (&Caller, Option<&Ticket>),
+    WaitingCall { call, bytes, refusal }: WaitingCall,
+    slots: usize,
+    large_values: &'a Semaphore,
+) -> FinishedCall<'a> {
+    let (mut large_value, mut held) = (None, None);
+    let in_session = matches!(&call.request, Some(stream_call::Request::Txn(txn)) if txn.session.is_some());
+    let admitted = refusal.map_or_else(|| caller.check_token_time(), |error| Err(Arc::unwrap_or_clone(error)));
+    let result = match admitted.map(|()| call.request) {
+        Err(refusal) => Err(refusal),
+        Ok(Some(stream_call::Request::Txn(txn))) => {
+            permitted::txn(node, caller, txn).await.map(stream_answer::Result::Txn)
         }
-        None => Err(TxnError::invalid(
+        Ok(Some(stream_call::Request::Get(get))) => {
+            let memory = async { large_value = large_values.acquire().await.ok() };
+            permitted_get(node, caller, get, memory).await.map(stream_answer::Result::Get)
+        }
+        Ok(None) => Err(TxnError::invalid(
             reason::BAD_OPERATION,
             "the call has no request, or one that this version does not know; give txn or get; nothing was changed",
         )),
     };
+    let result = result.and_then(|answer| {
+        let is_final = in_session || matches!(&answer, stream_answer::Result::Txn(done) if done.txn_id != 0);
+        held = ticket
+            .map_or(Ok(None), |ticket| ticket.hold(answer.encoded_len(), !is_final))
+            .map_err(|error| caller.refuse(error))?;
+        Ok(answer)
+    });
     let result = result.unwrap_or_else(|error| stream_answer::Result::Error(status::in_stream(&error)));
     FinishedCall {
         answer: StreamAnswer { number: call.number, result: Some(result) },
         slots,
+        bytes,
         _large_value: large_value,
+        _held: held,
     }
+}
+
+/// Checks a get before and after it runs: this node may apply a revocation, and newer data, while the get waits.
+async fn permitted_get(
+    node: &Node,
+    caller: &Caller,
+    get: GetRequest,
+    memory: impl Future,
+) -> Result<GetResponse, TxnError> {
+    let wanted = caller.is_active().then(|| (get.tree.clone(), get.key.clone()));
+    let check = |rights: &Rights| wanted.as_ref().map_or(Ok(()), |(tree, key)| rights.key(Action::Read, tree, key));
+    caller.require(check)?;
+    let answer = get::run(node, get, memory).await;
+    caller.require(check).and(answer)
 }
 
 /// How many answers go into the next message: at least one, however large.

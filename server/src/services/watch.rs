@@ -5,6 +5,8 @@ use calamus_proto::v1::{WatchBatchesRequest, WatchBatchesResponse, WatchRequest}
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
+use super::kv::require;
+use crate::access::rights::Rights;
 use crate::services::status::of_txn_error;
 use crate::watch::{WatchStream, Watches};
 
@@ -13,6 +15,7 @@ impl Watch for Watches {
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
+        require_watch(&request, request.get_ref().clone())?;
         let started = self.start(request.into_inner()).await;
         started.map(Response::new).map_err(|error| of_txn_error(&error))
     }
@@ -21,7 +24,12 @@ impl Watch for Watches {
         &self,
         request: Request<WatchBatchesRequest>,
     ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
+        require_watch(&request, request.get_ref().watch.clone().unwrap_or_default())?;
         let started = self.start_batched(request.into_inner().watch.unwrap_or_default()).await;
         started.map(Response::new).map_err(|error| of_txn_error(&error))
     }
+}
+
+fn require_watch<T>(request: &Request<T>, watch: WatchRequest) -> Result<(), Status> {
+    require(request, || move |rights: &Rights| rights.watch(&watch))
 }

@@ -118,7 +118,7 @@ async fn query_hosts(
             return Err(Failure::new(
                 format!("cannot join the cluster of {}", hosts.join(", ")),
                 why.join("; "),
-                "check the address after --join, and that a node of the cluster runs there",
+                "check the address after --join, that a node of the cluster runs there, and that both agree on --certs",
             ));
         }
         info!(why = why.join("; "), "the node to join does not answer yet");
@@ -128,6 +128,10 @@ async fn query_hosts(
 
 fn parse_response(host: &str, status: StatusResponse) -> Result<HostResponse, Failure> {
     let node = status.node.unwrap_or_default();
+    if node.security.as_ref().is_some_and(|theirs| theirs.access_control) && !peer::credentials().dialer().is_secure() {
+        let next = "start this node with --certs DIR and without --allow-plain";
+        return Err(Failure::new(format!("cannot join the cluster of {host}"), "it has access control", next));
+    }
     let is_led = !node.leader.is_empty() && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0);
     let parse = |what: &str, text: &str| {
         u128::from_str_radix(text, 16).map_err(|_| {
@@ -191,6 +195,9 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
 /// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is retried; see
 /// `services::status`.
 fn is_permanent(code: Code) -> bool {
-    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unimplemented};
-    matches!(code, InvalidArgument | AlreadyExists | FailedPrecondition | PermissionDenied | Unimplemented)
+    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
+    matches!(
+        code,
+        InvalidArgument | AlreadyExists | FailedPrecondition | PermissionDenied | Unauthenticated | Unimplemented
+    )
 }

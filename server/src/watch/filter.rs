@@ -123,6 +123,7 @@ impl Filter {
     pub fn wants(&self, frame: &FrameChanges, change: &Change) -> bool {
         let name = frame.trees()[usize::from(change.tree)].as_str();
         let wants_tree = |name: &str| match &self.tree {
+            _ if name == crate::access::policy::TREE => false,
             Some(tree) => tree == name,
             None => self.include_system || !name.starts_with('$'),
         };

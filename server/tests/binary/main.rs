@@ -14,6 +14,7 @@ mod notices;
 mod offline;
 mod s3;
 mod schedule;
+mod security;
 mod seed_from;
 mod seed_stream;
 mod single_node;

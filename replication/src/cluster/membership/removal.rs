@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::cluster::discovery;
 use crate::raft::core::Core;
-use crate::raft::peers::{Peers, client_at};
+use crate::raft::peers::Peers;
 use crate::types::{self, NodeInfo};
 
 /// The timeout of a liveness probe.
@@ -49,7 +49,7 @@ pub(super) async fn is_alive_except_at(peers: &Peers, id: RaftId, node: &NodeInf
 }
 
 async fn is_there(peers: &Peers, id: RaftId, address: &str) -> bool {
-    let Ok(mut client) = client_at(address, PROBE_LIMIT) else { return false };
+    let Ok(mut client) = peers.client_at(address, PROBE_LIMIT) else { return false };
     // Any other node rejects the envelope. The content of the response is irrelevant.
     let request = wire::LeaderLostRequest { envelope: peers.envelope(id), vote: Some(wire::Vote::default()) };
     matches!(tokio::time::timeout(PROBE_LIMIT, client.leader_lost(request)).await, Ok(Ok(_)))

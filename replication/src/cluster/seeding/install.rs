@@ -34,7 +34,6 @@ use super::filling::{Filling, SeedMonitor};
 use super::order::{Origin, SeedFrom, origins};
 use super::state::{Running, Seeding};
 use crate::raft::core::Core;
-use crate::raft::peers;
 use crate::raft::state_machine::{Seeded, Ticket};
 use crate::types::{self, RaftVote, TypeConfig};
 
@@ -304,7 +303,7 @@ impl Job {
     ) -> Result<impl Stream<Item = Result<SeedChunk, SeedingError>> + use<>, SeedingError> {
         let config = &self.core.config;
         let address = config.reach.address(&source.name, &source.address);
-        let mut client = peers::client_at(address, config.connect_limit).map_err(SeedingError::Unusable)?;
+        let mut client = self.core.peers.client_at(address, config.connect_limit).map_err(SeedingError::Unusable)?;
         let request = wire::SeedRequest {
             envelope: self.core.peers.envelope(RaftId(source.raft_id)),
             chunk_bytes: 0,

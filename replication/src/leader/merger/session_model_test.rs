@@ -59,7 +59,7 @@ struct SessionClient {
 
 impl SessionClient {
     async fn system(&self, kind: SessionKind) -> Option<SessionResultKind> {
-        let request = txn(vec![op(Kind::Session(SessionOperation { kind: Some(kind) }))]);
+        let request = txn(vec![op(Kind::Session(SessionOperation { kind: Some(kind), owner: 0 }))]);
         let mut answer = self.merger.submit_system(request, None).await.ok()?;
         match answer.results.remove(0).kind {
             Some(ResultKind::Session(result)) => result.kind,

@@ -32,7 +32,7 @@ pub(super) fn options() -> MergerOptions {
 }
 
 pub(super) fn operation(kind: SessionKind) -> TxnRequest {
-    txn(vec![op(Kind::Session(SessionOperation { kind: Some(kind) }))])
+    txn(vec![op(Kind::Session(SessionOperation { kind: Some(kind), owner: 0 }))])
 }
 
 pub(super) fn result(answer: Answer) -> Result<SessionResultKind, TxnError> {

@@ -112,12 +112,12 @@ impl Sessions {
     pub(crate) fn run(
         &mut self,
         batch: &mut Batch,
-        operation: &SessionKind,
+        (operation, owner): (&SessionKind, u64),
         now_micros: u64,
         wall_micros: u64,
     ) -> Result<SessionChange, TableError> {
         match operation {
-            SessionKind::Open(open) => self.open(batch, open.ttl_ms, now_micros, wall_micros),
+            SessionKind::Open(open) => self.open(batch, open.ttl_ms, owner, now_micros, wall_micros),
             SessionKind::Close(close) => {
                 let id = SessionId(close.session_id);
                 let closed = self.find(batch, id)?;
@@ -136,6 +136,7 @@ impl Sessions {
         &mut self,
         batch: &mut Batch,
         ttl_millis: u64,
+        owner: u64,
         now_micros: u64,
         wall_micros: u64,
     ) -> Result<SessionChange, TableError> {
@@ -166,6 +167,9 @@ impl Sessions {
             let id = SessionId::new(batch.timeline(), count);
             batch.put(TREE, &COUNTER_KEY, &count.to_le_bytes())?;
             batch.put(TREE, &id.key(), &record.encode())?;
+            if owner != 0 {
+                batch.put(TREE, &id.owner_key(), &owner.to_le_bytes())?;
+            }
             Ok(id)
         })?;
         self.known.insert(id, StagedSession { ttl_millis, stored: Some(Stored::default()) });
@@ -181,6 +185,9 @@ impl Sessions {
         let all = id.outcome_key(0)..=id.outcome_key(u64::MAX);
         batch.delete_range(TREE, Bound::Included(all.start()), Bound::Included(all.end()))?;
         batch.delete(TREE, &id.key())?;
+        if batch.get(TREE, &id.owner_key())?.is_some() {
+            batch.delete(TREE, &id.owner_key())?;
+        }
         self.known.remove(&id);
         Ok(())
     }

@@ -36,16 +36,18 @@ pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the session operation, if the request consists of exactly one.
-pub(crate) fn session_operation(request: &TxnRequest) -> Option<&SessionKind> {
+/// Returns the session operation and its owner, if the request consists of exactly one.
+pub(crate) fn session_operation(request: &TxnRequest) -> Option<(&SessionKind, u64)> {
     let alone = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
     match &request.operations[..] {
-        [Operation { kind: Some(Kind::Session(operation)) }] if alone => operation.kind.as_ref(),
+        [Operation { kind: Some(Kind::Session(operation)) }] if alone => {
+            Some((operation.kind.as_ref()?, operation.owner))
+        }
         _ => None,
     }
 }
 
-pub(super) fn no_such_session(id: SessionId) -> TxnError {
+pub(crate) fn no_such_session(id: SessionId) -> TxnError {
     TxnError::unknown(
         reason::NO_SUCH_SESSION,
         format!(

@@ -5,6 +5,7 @@
 //! 00                                      the counter: how many sessions were opened, 8 bytes
 //! 01 | session, 8 bytes                   the session:   version 1 | ttl 8, ms | opened 8, us since 1970
 //! 02 | session, 8 bytes | sequence, 8     an outcome:    version 1 | kind 1 | lowest unanswered 8 | fingerprint 8 | answer
+//! 03 | session, 8 bytes                   the id of the session's owner, 8 bytes; absent if it has none
 //! ```
 //!
 //! Numbers in keys are big endian, so a session's outcomes are adjacent and ordered by sequence, and one range delete
@@ -63,6 +64,13 @@ impl SessionId {
     pub fn key(self) -> [u8; 9] {
         let mut key = [1; 9];
         key[1..].copy_from_slice(&self.0.to_be_bytes());
+        key
+    }
+
+    /// The key of its owner.
+    pub(crate) fn owner_key(self) -> [u8; 9] {
+        let mut key = self.key();
+        key[0] = 3;
         key
     }
 

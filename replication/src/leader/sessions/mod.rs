@@ -88,7 +88,7 @@ pub mod layout;
 mod table;
 
 pub(crate) use change::{SessionChange, response};
-pub(crate) use decide::{Verdict, is_valid, session_operation};
+pub(crate) use decide::{Verdict, is_valid, no_such_session, session_operation};
 use std::time::Duration;
 pub(crate) use table::{Permit, SessionTxn, Sessions, TableError};
 

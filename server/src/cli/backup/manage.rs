@@ -3,11 +3,11 @@
 //! `list` can also ask a node, for operators who have no access to the location.
 
 use std::io::{Write, stderr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::backup::{BackupId, ChainError, ExpireReport, Keep, RestoreOptions, VerifyReport};
+use calamus_engine::backup::{BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport};
 use calamus_engine::{Disk, RealDisk};
 use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
 use clap::Args;
@@ -15,10 +15,12 @@ use serde_json::json;
 
 use super::bar::Bar;
 use super::run::{CHECK_STATUS, connect};
-use super::{CHECK_PLACE, open, words};
+use super::{CHECK_PLACE, KeyFlags, advice, open, words};
 use crate::backup::describe;
+use crate::backup::keys::{Key, KeySource};
 use crate::backup::targets::PlaceUrl;
 use crate::cli::common::print;
+use crate::cli::credentials::CredentialFlags;
 use crate::cli::{Endpoint, Exit, Failure, block_on, table};
 use crate::peer::clock;
 
@@ -37,13 +39,17 @@ pub struct ListArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    key: KeyFlags,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 /// Runs `backup list`.
 pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let found = match (&args.at, &args.node, &args.target) {
-        (Some(at), ..) => describe::catalog(&open(at)?.list().map_err(|error| unreadable(at, &error))?),
-        (None, Some(node), Some(target)) => of_target(node, target)?,
+        (Some(at), ..) => describe::catalog(&open(at, &args.key)?.list().map_err(|error| unreadable(at, &error))?),
+        (None, Some(node), Some(target)) => args.credentials.apply().and_then(|()| of_target(node, target))?,
         _ => unreachable!("clap requires --at, or --node with --target"),
     };
     let text = if args.json { words::document(&words::list_json(&found)) } else { words::list(&found) };
@@ -52,7 +58,10 @@ pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
 
 fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Failure> {
     let request = ListBackupsRequest { target: target.to_owned() };
-    let found = block_on(async { connect(address).await?.list(request).await });
+    let found = block_on(async {
+        let (mut client, request) = connect(address, request).await?;
+        client.list(request).await
+    });
     found.map(tonic::Response::into_inner).map_err(|error| {
         let what = format!("cannot list the backups of {address} in `{target}`");
         Failure::new(what, error.message(), CHECK_STATUS)
@@ -60,7 +69,7 @@ fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Fa
 }
 
 fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
-    Failure::new(format!("cannot read the backups at {at}"), error, CHECK_PLACE)
+    Failure::new(format!("cannot read the backups at {at}"), error, advice(error))
 }
 
 /// Options of `backup verify`.
@@ -78,13 +87,18 @@ pub struct VerifyArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    key: KeyFlags,
 }
 
 /// Runs `backup verify`.
 pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
-    let backups = open(&args.at)?;
+    let backups = open(&args.at, &args.key)?;
     let bar = Bar::new(!args.json);
-    let failed = |error| Failure::new(format!("cannot verify the backups at {}", args.at), error, CHECK_PLACE);
+    let failed = |error: RestoreError| {
+        let next = if let RestoreError::Chain(error) = &error { advice(error) } else { CHECK_PLACE };
+        Failure::new(format!("cannot verify the backups at {}", args.at), error, next)
+    };
     let report = if args.deep {
         let parent = args.scratch.clone().unwrap_or_else(std::env::temp_dir);
         let scratch = tempfile::Builder::new().prefix("calamus-verify-").tempdir_in(&parent).map_err(|error| {
@@ -139,6 +153,8 @@ pub struct ExpireArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    key: KeyFlags,
 }
 
 /// Runs `backup expire`.
@@ -146,7 +162,7 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
     let mut keep = Keep::default();
     keep.chains = args.keep_chains.map(|chains| chains as usize);
     keep.age = args.keep_days.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let backups = open(&args.at)?;
+    let backups = open(&args.at, &args.key)?;
     if let Some(kept) = keep.age {
         let chains = backups.list().map_err(|error| unreadable(&args.at, &error))?.chains;
         let made = chains.iter().flat_map(|chain| &chain.backups).map(|backup| backup.manifest.as_of_micros);
@@ -178,6 +194,21 @@ fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
     words::document(&json!({
         "dry_run": args.dry_run, "removed": ids(&report.removed), "removed_bytes": report.bytes, "kept_chains": ids(&report.kept),
     }))
+}
+
+/// Runs `backup key`.
+pub fn create_key(file: &Path) -> Result<Exit, Failure> {
+    let old = if file.exists() { KeySource::File(file.to_owned()).load()? } else { Vec::new() };
+    let lines: String =
+        [&[rand::random::<Key>()], &old[..]].concat().iter().map(|key| hex::encode(key) + "\n").collect();
+    calamus_tls::pki::write(file, lines.as_bytes(), 0o600)?;
+    let (file, older) = (file.display(), old.len());
+    print(
+        format!(
+            "{file} has a new key, and {older} older ones. Keep a copy elsewhere: no backup opens without its key.\n"
+        ),
+        Exit::Done,
+    )
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! | file | job |
 //! | --- | --- |
 //! | `run` | `full`, `incremental`, `follow` and `status`, which call a node |
-//! | `manage` | `list`, `verify` and `expire`, which need no node |
+//! | `manage` | `list`, `verify`, `expire` and `key`, which need no node |
 //! | `bar`, `words` | progress, tables and JSON, shared with `calamus restore` |
 //!
 //! As with `calamus check`, exit code 4 means that damage was found.
@@ -13,11 +13,15 @@ mod manage;
 mod run;
 pub mod words;
 
-use calamus_engine::backup::{BackupOptions, Backups};
+use std::path::PathBuf;
+
+use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
 use calamus_proto::v1::RunKind;
 use clap::{Args, Subcommand};
 
+use super::credentials::warn;
 use super::{Exit, Failure};
+use crate::backup::keys::KeySource;
 use crate::backup::targets::PlaceUrl;
 
 /// Takes and manages backups. `calamus restore` creates a new cluster from a backup.
@@ -40,9 +44,15 @@ enum BackupCommand {
     /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found.
     List(manage::ListArgs),
     /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged; 1: unreadable.
+    #[command(visible_alias = "check")]
     Verify(manage::VerifyArgs),
     /// Removes old backups: whole chains, oldest first. Always keeps the newest chain.
     Expire(manage::ExpireArgs),
+    /// Creates a key for encrypted backups. If FILE exists, the new key goes first, and the old ones still decrypt.
+    Key {
+        /// The key file.
+        file: PathBuf,
+    },
 }
 
 /// Runs the subcommand.
@@ -55,16 +65,37 @@ pub fn run(args: BackupArgs) -> Result<Exit, Failure> {
         BackupCommand::List(args) => manage::list(&args),
         BackupCommand::Verify(args) => manage::verify(&args),
         BackupCommand::Expire(args) => manage::expire(&args),
+        BackupCommand::Key { file } => manage::create_key(&file),
     }
+}
+
+/// The key of an encrypted location.
+#[derive(Debug, Args)]
+pub struct KeyFlags {
+    /// The file with the key of encrypted backups.
+    #[arg(long, env = "CALAMUS_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// A shell command that prints that key.
+    #[arg(long, env = "CALAMUS_BACKUP_KEY_COMMAND", hide_env_values = true, value_name = "COMMAND")]
+    key_command: Option<String>,
 }
 
 /// Opens the backups in a location.
 ///
 /// # Errors
 /// See [`PlaceUrl::open`].
-pub fn open(place: &PlaceUrl) -> Result<Backups, Failure> {
+pub fn open(place: &PlaceUrl, key: &KeyFlags) -> Result<Backups, Failure> {
+    let mut place = place.clone();
+    place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
+        .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
+    place.key.as_ref().and_then(KeySource::exposure).inspect(|warning| warn(warning));
     Ok(Backups::new(place.open()?, BackupOptions::default()))
 }
 
 /// The advice for an unreadable location.
-pub const CHECK_PLACE: &str = "check the URL, the permissions and, for a bucket, the AWS_ environment variables";
+const CHECK_PLACE: &str = "check the URL, the permissions and, for a bucket, the AWS_ environment variables";
+
+/// The advice for a location that gives this error. An error about the key has its own.
+pub fn advice(error: &ChainError) -> &'static str {
+    if matches!(error, ChainError::Store(StoreError::Key(_))) { "" } else { CHECK_PLACE }
+}

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use super::bar::Bar;
 use super::words::{self, non_empty};
 use crate::cli::common::{print, stdout_failed, write};
+use crate::cli::credentials::CredentialFlags;
 use crate::cli::{Endpoint, Exit, Failure, block_on, table};
 use crate::peer;
 
@@ -36,6 +37,8 @@ pub struct NodeArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 /// Options of `backup full` and `backup incremental`.
@@ -61,18 +64,20 @@ pub struct FollowArgs {
     pub every: u32,
 }
 
-/// Connects to a node's `Backup` service.
-pub async fn connect(address: &Endpoint) -> Result<BackupClient<Channel>, Status> {
+/// Connects to a node's `Backup` service, and wraps `message` for it.
+pub async fn connect<T>(address: &Endpoint, message: T) -> Result<(BackupClient<Channel>, tonic::Request<T>), Status> {
     let channel = peer::channel(address.as_str(), CONNECT_TIMEOUT).await?;
-    Ok(BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    let request = peer::credentials().request(&channel, message).await?;
+    Ok((BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES), request))
 }
 
 /// Runs `backup status`.
 pub fn status(args: &NodeArgs) -> Result<Exit, Failure> {
+    args.credentials.apply()?;
     let what = format!("cannot get the backup status of {}", args.node);
     let response = block_on(async {
-        let mut client = connect(&args.node).await?;
-        let response = tokio::time::timeout(STATUS_TIMEOUT, client.status(BackupStatusRequest {})).await;
+        let (mut client, request) = connect(&args.node, BackupStatusRequest {}).await?;
+        let response = tokio::time::timeout(STATUS_TIMEOUT, client.status(request)).await;
         response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node does not respond")))
     });
     let found = response.map_err(|error| Failure::new(what, error.message(), ""))?.into_inner();
@@ -81,7 +86,8 @@ pub fn status(args: &NodeArgs) -> Result<Exit, Failure> {
 
 /// Starts a run on the node, and shows its events until it ends.
 pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure> {
-    let NodeArgs { ref node, json } = args.node;
+    let NodeArgs { ref node, json, ref credentials } = args.node;
+    credentials.apply()?;
     let request = RunBackupRequest {
         target: args.target.clone(),
         kind: kind.into(),
@@ -95,7 +101,7 @@ pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure
         Failure::new(format!("cannot back up {node} to `{}`", args.target), error.message(), CHECK_STATUS)
     };
     block_on(async {
-        let mut client = connect(node).await.map_err(failed)?;
+        let (mut client, request) = connect(node, request).await.map_err(failed)?;
         let mut events = client.run(request).await.map_err(failed)?.into_inner();
         let bar = Bar::new(!json);
         while let Some(message) = events.message().await.map_err(failed)? {

@@ -21,6 +21,7 @@ use serde_json::json;
 
 use self::status::aim_word;
 use super::common::print;
+use super::credentials::CredentialFlags;
 use super::table;
 use super::{ClientArgs, Endpoint, Exit, Failure};
 use crate::config::JoinAs;
@@ -37,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub struct ClusterArgs {
     #[command(subcommand)]
     command: ClusterCommand,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -148,6 +151,7 @@ enum ClusterCommand {
 }
 
 pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
+    args.credentials.apply()?;
     super::block_on(async {
         match args.command {
             ClusterCommand::Status { wide, client } => status::status(&client, wide).await,

@@ -1,13 +1,15 @@
 //! `calamus cluster status`.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use calamus_proto::v1::{Aim, NodeStatus, Position, Quorum, Role, ScheduledBackup, StatusResponse};
+use calamus_proto::v1::{Aim, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse, security};
+use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{STATUS_TIMEOUT, rows, unreachable_advice};
 use crate::cli::common::{print, waits_for};
+use crate::cli::credentials::CHECK_CREDENTIALS;
 use crate::cli::table::role_word;
 use crate::cli::{ClientArgs, Exit, Failure};
 use crate::peer::{self, clock};
@@ -22,6 +24,7 @@ pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
     match ask(client).await {
         Ok(found) => show(client, found, wide),
+        Err(error) if peer::is_refusal(&error) => Err(refused(client, &error)),
         Err(error) => {
             client.tell(&json!({ "error": "unreachable", "message": error.message() }));
             Err(Failure::new("cannot get the status of the cluster", error.message(), unreachable_advice(client)))
@@ -29,15 +32,24 @@ pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Fail
     }
 }
 
+/// Reports that the credentials do not give the status.
+pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
+    client.tell(&json!({ "error": "refused", "message": error.message() }));
+    Failure::new("cannot get the status of the cluster", error.message(), CHECK_CREDENTIALS)
+}
+
 /// Returns the first response from any endpoint, so that a hung node causes no delay.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
     if client.endpoints.is_empty() {
         return Err(Status::unavailable("there are no endpoints"));
     }
+    // A refusal says more than the failure of a later endpoint that is down.
+    let refusal = &std::sync::OnceLock::new();
     let asked = client.endpoints.iter().zip(0..).map(|(endpoint, at)| {
         Box::pin(async move {
             tokio::time::sleep(STAGGER * at).await;
-            peer::status(endpoint.as_str(), true, STATUS_TIMEOUT).await
+            let answer = peer::status(endpoint.as_str(), true, STATUS_TIMEOUT).await;
+            answer.inspect_err(|error| drop(peer::is_refusal(error).then(|| refusal.set(error.clone()))))
         })
     });
     let mut first = futures::future::select_ok(asked);
@@ -48,7 +60,7 @@ pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
             first.await
         }
     };
-    answer.map(|(found, _)| found)
+    answer.map(|(found, _)| found).map_err(|last| refusal.get().cloned().unwrap_or(last))
 }
 
 /// The number of entries by which a node lags the leader; `None` if either is unreachable.
@@ -107,6 +119,7 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
         text.extend(node.damage.iter().map(|damage| format!("{}: {damage}\n", node.name)));
     }
     text += &clock_lines(&members);
+    text += &security_lines(&members);
     text.extend(found.backups.iter().map(backup_line));
     print(if wide { text } else { rows::fold(&text) }, Exit::Done)
 }
@@ -120,6 +133,41 @@ fn clock_lines(members: &[NodeStatus]) -> String {
         Some(format!("{}: its clock is {error}; check its time service\n", node.name))
     };
     members.iter().filter_map(line).collect()
+}
+
+/// The state of access control if any node has TLS, and a line for each open port and each expiring certificate.
+fn security_lines(members: &[NodeStatus]) -> String {
+    let all = || members.iter().filter_map(|node| Some((&node.name, node.security.as_ref()?)));
+    let (has_tls, mut text) = (all().any(|(_, one)| one.tls() != security::Tls::Off), String::new());
+    if has_tls {
+        let is_on = all().any(|(_, one)| one.access_control);
+        text += if is_on {
+            "TLS and access control are on\n"
+        } else {
+            "access control is off: see `calamus auth enable`\n"
+        };
+    }
+    for (name, one) in all() {
+        if one.exposed {
+            text += &format!("{name}: open to the network without TLS; see docs/operations/security.md\n");
+        } else if has_tls && one.tls() != security::Tls::Required {
+            text += &format!("{name}: takes connections without TLS\n");
+        }
+        let expires = one.expires_at.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
+        if let Some(expires) = expires.filter(|expires| *expires < SystemTime::now() + WARN_BEFORE_EXPIRY) {
+            text += &format!(
+                "{name}: the certificate of {} {}\n",
+                one.expires_first,
+                Certificate::describe_expiry(expires)
+            );
+        }
+    }
+    text
+}
+
+fn security_json(one: &Security) -> Value {
+    let tls = one.tls().as_str_name().trim_start_matches("TLS_").to_lowercase();
+    json!({ "tls": tls, "exposed": one.exposed, "access_control": one.access_control, "expires_at": one.expires_at })
 }
 
 /// Summarizes the scheduled backups of one target.
@@ -176,6 +224,7 @@ fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
     all["lag"] = json!(lag(node, members));
     all["aim"] = json!(aim_word(node.aim()));
     all["working"] = json!(node.working);
+    all["security"] = json!(node.security.as_ref().map(security_json));
     all["clock_micros"] = json!(node.clock_micros);
     all
 }

@@ -6,7 +6,7 @@ use calamus_proto::v1::{Role, StatusResponse};
 use clap::Args;
 use serde_json::json;
 
-use super::status::{NOTICE_DELAY, ask, last_index, leader};
+use super::status::{NOTICE_DELAY, ask, last_index, leader, refused};
 use super::{POLL_INTERVAL, WaitTime};
 use crate::cli::common::{print, waits_for};
 use crate::cli::{ClientArgs, Exit, Failure};
@@ -102,6 +102,7 @@ pub(super) async fn wait(client: &ClientArgs, until: &Conditions, timeout: WaitT
     loop {
         let missing = match ask(client).await {
             Ok(found) => until.missing(&found, &mut target),
+            Err(error) if crate::peer::is_refusal(&error) => return Err(refused(client, &error)),
             Err(error) => vec![format!("no node answers: {}", error.message())],
         };
         if missing.is_empty() {

@@ -36,6 +36,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::common::write;
+use super::credentials::CredentialFlags;
 use super::{ClientArgs, Exit, Failure, block_on};
 
 /// The data commands. Each has a module of the same name.
@@ -69,6 +70,8 @@ pub struct DataArgs {
     /// Save the cluster's addresses in this file, and use them to find the cluster later.
     #[arg(long, env = "CALAMUS_TOPOLOGY", value_name = "FILE")]
     topology: Option<PathBuf>,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 /// Parses a timeout in seconds.
@@ -86,6 +89,7 @@ impl DataArgs {
 
     /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that node.
     async fn connect(&self) -> Result<Client, Failure> {
+        self.credentials.apply()?;
         let (deadline, topology_file) = (Duration::from_secs_f64(self.timeout), self.topology.clone());
         let options = Options { deadline, topology_file, read_from: ReadFrom::Endpoints, ..Options::default() };
         self.client.connect(options).await

@@ -15,13 +15,15 @@ use calamus_drill::rival::kill_leaders;
 use calamus_drill::scenario::{self, RunningCluster, Scenario, Settings};
 use calamus_drill::timeline::{Gap, Timeline};
 use calamus_drill::verdict::Run;
-use calamus_harness::Plan;
+use calamus_harness::{Cluster, Plan};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::common::print;
+use super::credentials::CredentialFlags;
 use super::{Endpoint, Exit, Failure};
+use crate::peer;
 use live::Live;
 
 /// Injects faults into a cluster under load and reports whether any write was lost. By default it runs the standard
@@ -44,6 +46,9 @@ pub struct DrillArgs {
     /// Create the scratch clusters in this directory. Default: the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     within: Option<PathBuf>,
+    /// Run the scratch clusters with TLS and access control.
+    #[arg(long)]
+    tls: bool,
     /// Keep the directories and histories of failed scenarios, and print their location.
     #[arg(long)]
     keep: bool,
@@ -56,7 +61,7 @@ pub struct DrillArgs {
     vs: Option<Rival>,
     /// Drill a cluster that is in use. Each round transfers its leadership and briefly freezes the processes named by
     /// --pid-file. Requires --i-mean-it.
-    #[arg(long, value_delimiter = ',', value_name = "A,B,C", conflicts_with_all = ["scenarios", "within", "keep", "vs"])]
+    #[arg(long, value_delimiter = ',', value_name = "A,B,C", conflicts_with_all = ["scenarios", "within", "keep", "vs", "tls"])]
     endpoints: Vec<Endpoint>,
     /// With --endpoints: the pid file of a local node that the drill may freeze for 2.5 s.
     #[arg(long = "pid-file", value_name = "FILE", requires = "endpoints")]
@@ -73,6 +78,8 @@ pub struct DrillArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 /// The system to compare with.
@@ -114,6 +121,7 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     let runs = if args.endpoints.is_empty() {
         super::block_on(until_signal(run_all(args, &scenarios, program, seed)))?.ok_or_else(interrupted)?
     } else {
+        args.credentials.apply()?;
         vec![super::block_on(run_running(args, seed))?]
     };
     let rival = match (args.vs, runs.first()) {
@@ -198,13 +206,16 @@ async fn run_running(args: &DrillArgs, seed: u64) -> Result<Run, Failure> {
     };
     let next = "check the cluster with `calamus cluster status`";
     let work = async {
-        scenario::run_running(cluster.clone(), &begun)
+        scenario::run_running_as(cluster.clone(), peer::credentials(), &begun)
             .await
             .map_err(|error| Failure::new("cannot drill the cluster", error, next))
     };
     let Some(run) = until_signal(work).await? else {
         if loaded.load(Ordering::Relaxed) {
-            cluster.drop_trees().await.map_err(|error| Failure::new("the drill was interrupted", error, next))?;
+            cluster
+                .drop_trees_as(peer::credentials())
+                .await
+                .map_err(|error| Failure::new("the drill was interrupted", error, next))?;
         }
         return Err(interrupted());
     };
@@ -237,10 +248,13 @@ async fn run_all(args: &DrillArgs, scenarios: &[Scenario], program: PathBuf, see
             keep: args.keep,
         };
         live.begin(scenario, settings.rounds);
-        let run = scenario::run(scenario, settings, &|timeline| live.watch(timeline)).await.map_err(|error| {
-            let next = "this is not a verdict on the cluster; check the free disk space and this user's limits";
-            Failure::new(format!("cannot run the scenario {}", scenario.name), error, next)
-        })?;
+        let prepare: fn(&mut Cluster) -> _ = if args.tls { Cluster::secure } else { |_| Ok(()) };
+        let run = scenario::run_prepared(scenario, settings, prepare, &|timeline| live.watch(timeline)).await.map_err(
+            |error| {
+                let next = "this is not a verdict on the cluster; check the free disk space and this user's limits";
+                Failure::new(format!("cannot run the scenario {}", scenario.name), error, next)
+            },
+        )?;
         live.end(&run);
         runs.push(run);
         // Give the previous cluster's sockets and files time to close.
@@ -257,6 +271,9 @@ fn command(args: &DrillArgs, seed: u64) -> String {
     }
     if let Some(count) = args.count {
         text += &format!(" --count {count}");
+    }
+    if args.tls {
+        text += " --tls";
     }
     if args.rate != 600 {
         text += &format!(" --rate {}", args.rate);

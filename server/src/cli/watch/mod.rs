@@ -11,6 +11,7 @@ use calamus_client::{Client, Options, Position, ReadFrom, WatchError, WatchEvent
 use clap::Args;
 
 use super::common::{say_if_not_there_yet, stdout_failed};
+use super::credentials::CredentialFlags;
 use super::data::bytes;
 use super::{ClientArgs, Exit, Failure, block_on};
 
@@ -53,9 +54,12 @@ pub struct WatchArgs {
     timeout: f64,
     #[command(flatten)]
     client: ClientArgs,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 pub fn run(args: &WatchArgs) -> Result<Exit, Failure> {
+    args.credentials.apply()?;
     block_on(watch(args))
 }
 

@@ -1,11 +1,10 @@
-//! Tests of connection limits and the cluster id check.
+//! Tests of the handling of descriptors.
 
 use futures::StreamExt;
 use tokio::io::AsyncReadExt;
 use tonic::transport::server::Connected;
 
 use super::*;
-use calamus_proto::v1::error_detail::OutcomeClass;
 
 async fn listener() -> (TcpListener, std::net::SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -75,28 +74,5 @@ fn the_reserved_range_leaves_descriptors_for_connections() {
             all.reserved_from >= limit / 2 && all.reserved_from < all.closed_from && all.closed_from < limit,
             "{limit}"
         );
-    }
-}
-
-#[test]
-fn only_a_call_that_names_another_cluster_is_rejected() {
-    let guard = Admission::new(ClusterId(0xabc), ());
-    let rejection = |names: &[&'static str]| {
-        let mut headers = HeaderMap::new();
-        for name in names {
-            headers.append(CLUSTER_METADATA, HeaderValue::from_static(name));
-        }
-        guard.check_cluster(&headers)
-    };
-    let (ours, theirs) = ("00000000000000000000000000000abc", "00000000000000000000000000000abd");
-    for taken in [&[][..], &[""], &[ours], &["00000000000000000000000000000ABC"]] {
-        assert!(rejection(taken).is_none(), "{taken:?}");
-    }
-    for refused in [&[theirs][..], &["abc"], &[ours, theirs]] {
-        let status = rejection(refused).expect("another cluster");
-        assert_eq!(status.code(), Code::FailedPrecondition);
-        let detail = status::detail_of(&status);
-        assert_eq!((detail.outcome(), detail.reason.as_str()), (OutcomeClass::NotCommitted, "other_cluster"));
-        assert!(detail.message.contains(ours) && !detail.retryable, "{}", detail.message);
     }
 }

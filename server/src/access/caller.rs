@@ -1,0 +1,376 @@
+//! The identity behind one call, its checks, and its lines in the audit log.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Context;
+use std::time::SystemTime;
+
+use calamus_proto::v1::{Consistency, Privilege};
+use calamus_proto::{ROUTING_METADATA, TOKEN_METADATA};
+use calamus_replication::error::{Outcome, TxnError, reason};
+use calamus_tls::Holder;
+use calamus_tls::rustls::pki_types::CertificateDer;
+use tokio::sync::futures::OwnedNotified;
+use tonic::codegen::http::HeaderMap;
+
+use super::Access;
+use super::audit::Event;
+use super::calls::{Call, Need};
+use super::policy::{Policy, StoredUser};
+use super::rights::{Rights, Verdict};
+use super::sign_in::{Token, bad_token};
+use crate::peer::clock;
+
+/// What a connection has proved in its handshake.
+pub enum Proof {
+    /// It has no TLS.
+    Plain,
+    NoCertificate,
+    /// A trusted authority had signed this chain at that time.
+    Certificate {
+        who: Who,
+        chain: Vec<CertificateDer<'static>>,
+        at: SystemTime,
+    },
+    /// Why its certificate is not accepted.
+    BadCertificate(String),
+}
+
+#[derive(Clone)]
+pub enum Who {
+    Anonymous,
+    /// With its name, unless all nodes share the certificate.
+    Node(Option<Arc<str>>),
+    Certificate(Arc<str>),
+    Token(Arc<Token>),
+}
+
+impl From<&Holder> for Who {
+    fn from(holder: &Holder) -> Who {
+        match holder {
+            Holder::Node(name) => Who::Node(Some(name.as_str().into())),
+            Holder::AnyNode => Who::Node(None),
+            Holder::User(name) => Who::Certificate(name.as_str().into()),
+            Holder::Authority(_) => Who::Anonymous,
+        }
+    }
+}
+
+impl Who {
+    /// The name, and how it was proved.
+    pub fn describe(&self) -> (&str, &'static str) {
+        match self {
+            Who::Anonymous => ("", "nothing"),
+            Who::Node(name) => (name.as_deref().unwrap_or(calamus_tls::NODE_MARK), "node"),
+            Who::Certificate(name) => (name, "certificate"),
+            Who::Token(token) => (&token.claims.user, "token"),
+        }
+    }
+}
+
+/// The part of an address that one client controls: an IPv6 host usually has a whole /64.
+pub fn client_address(address: SocketAddr) -> IpAddr {
+    match address.ip().to_canonical() {
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !u128::from(u64::MAX)).into(),
+        v4 => v4,
+    }
+}
+
+/// The reasons that count as a refusal in the audit log.
+const REFUSALS: [&str; 10] = [
+    reason::TLS_REQUIRED,
+    reason::BAD_CERTIFICATE,
+    reason::NOT_SIGNED_IN,
+    reason::UNKNOWN_USER,
+    reason::BAD_TOKEN,
+    reason::BAD_CREDENTIALS,
+    reason::SLOW_DOWN,
+    reason::PERMISSION_DENIED,
+    reason::NOT_A_NODE,
+    reason::CLIENT_LIMIT,
+];
+
+type Check = Box<dyn Fn(&Rights) -> Verdict + Send + Sync>;
+
+/// The caller of one gRPC call. Admission puts it into the request's extensions. The default passes every check: it
+/// stands for any caller of a node without TLS and without an audit log.
+#[derive(Clone, Default)]
+pub struct Caller(Option<Arc<State>>);
+
+struct State {
+    access: Arc<Access>,
+    who: Who,
+    from: SocketAddr,
+    call: &'static Call,
+    /// The call's need, or less for a client that only looks for the leader.
+    need: Need,
+    /// What the answer of a read needs besides, and the version of the policy that last allowed it.
+    standing: OnceLock<Check>,
+    allowed_at: AtomicU64,
+    /// For the audit log: the name that a sign-in claims, and the subject of the call.
+    claimed: OnceLock<String>,
+    what: OnceLock<String>,
+    is_recorded: AtomicBool,
+}
+
+impl Caller {
+    /// Identifies a caller and checks the need of its call.
+    pub fn admit(
+        access: &Arc<Access>,
+        (from, proof): (SocketAddr, &Proof),
+        call: &'static Call,
+        headers: &HeaderMap,
+    ) -> Result<Caller, TxnError> {
+        if access.is_inactive() {
+            return check_plain(access, call).map(|()| Caller(None));
+        }
+        let who = identify(access, proof, call, headers);
+        let is_routing = call.need == Need::Right(Privilege::Status) && headers.contains_key(ROUTING_METADATA);
+        let (standing, claimed, what, is_recorded) = Default::default();
+        let caller = Caller(Some(Arc::new(State {
+            access: access.clone(),
+            who: who.clone().unwrap_or(Who::Anonymous),
+            from,
+            call,
+            need: if is_routing { Need::Identity } else { call.need },
+            standing,
+            allowed_at: AtomicU64::new(u64::MAX),
+            claimed,
+            what,
+            is_recorded,
+        })));
+        let can_wait = matches!(call.need, Need::Data | Need::Right(_)) && !call.is_for_new_nodes && !caller.is_node();
+        let caught_up = if can_wait { access.check_caught_up() } else { Ok(()) };
+        who.and(caught_up).map_err(|error| caller.refuse(error))?;
+        caller.check_token_time()?;
+        caller.require(|_| Ok(()))?;
+        Ok(caller)
+    }
+
+    pub fn of<T>(request: &tonic::Request<T>) -> Caller {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub fn who(&self) -> &Who {
+        self.0.as_ref().map_or(&Who::Anonymous, |state| &state.who)
+    }
+
+    pub fn is_node(&self) -> bool {
+        matches!(self.who(), Who::Node(_))
+    }
+
+    pub fn address(&self) -> Option<IpAddr> {
+        self.0.as_ref().map(|state| client_address(state.from))
+    }
+
+    /// Fails once the caller's token has expired.
+    pub fn check_token_time(&self) -> Result<(), TxnError> {
+        match self.who() {
+            Who::Token(token) if token.claims.expires_micros <= clock::now_micros() => Err(self.refuse(bad_token())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Calls `with` with the caller's user and rights by this node's policy, or with `None` if it may do anything.
+    pub fn with_user<T>(&self, with: impl FnOnce(Option<(&StoredUser, &Rights)>) -> T) -> Result<T, TxnError> {
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(with(None)) };
+        let policy = state.access.policy()?;
+        state.user(&policy).map(with).map_err(|error| self.refuse(error))
+    }
+
+    /// Checks the need of the call, and `check`, by this node's policy.
+    pub fn require(&self, check: impl FnOnce(&Rights) -> Verdict) -> Result<(), TxnError> {
+        let Some(state) = &self.0 else { return Ok(()) };
+        let verdict = |(user, rights): (&StoredUser, &Rights)| {
+            let needed = if let Need::Right(privilege) = state.need { rights.has(privilege) } else { Ok(()) };
+            needed.and_then(|()| check(rights)).map_err(|what| {
+                let text = format!(
+                    "the user {:?} may not {what}; nothing was changed; `calamus auth whoami` shows the user's rights",
+                    user.name
+                );
+                TxnError::invalid(reason::PERMISSION_DENIED, text)
+            })
+        };
+        self.with_user(|user| user.map_or(Ok(()), verdict))?.map_err(|error| self.refuse(error))
+    }
+
+    /// Repeats the checks of the admission, if the call needs a privilege.
+    pub fn check_privilege(&self) -> Result<(), TxnError> {
+        if self.0.as_ref().is_some_and(|state| matches!(state.need, Need::Right(_))) {
+            self.check_token_time()?;
+            self.require(|_| Ok(()))?;
+        }
+        Ok(())
+    }
+
+    /// As [`Self::require`], by a policy with every change that was acknowledged before this call.
+    pub async fn require_current(&self, check: impl FnOnce(&Rights) -> Verdict) -> Result<(), TxnError> {
+        if let Some(state) = self.0.as_ref().filter(|state| state.needs_policy() && !state.access.node.leads()) {
+            Box::pin(state.access.node.read(Consistency::Linearizable)).await?;
+        }
+        self.require(check)
+    }
+
+    /// As [`Self::require`], and again before each message of the answer. `check` is built only if it is needed.
+    pub fn require_throughout<C>(&self, check: impl FnOnce() -> C) -> Result<(), TxnError>
+    where
+        C: Fn(&Rights) -> Verdict + Send + Sync + 'static,
+    {
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(()) };
+        state.standing.get_or_init(|| Box::new(check()));
+        self.check_again()
+    }
+
+    /// Checks a read again, if the policy has changed since it was last allowed.
+    pub fn check_again(&self) -> Result<(), TxnError> {
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(()) };
+        let version = state.access.policy()?.version();
+        if state.allowed_at.load(Ordering::Relaxed) != version {
+            self.require(|rights| state.standing.get().map_or(Ok(()), |check| check(rights)))?;
+            state.allowed_at.store(version, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Checks an idle stream again whenever the policy changes. `changed` holds its place among the waiting ones.
+    pub fn poll_again(
+        &self,
+        changed: &mut Option<Pin<Box<OwnedNotified>>>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), TxnError> {
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(()) };
+        while changed.as_mut().is_none_or(|changed| changed.as_mut().poll(cx).is_ready()) {
+            *changed = Some(Box::pin(state.access.changed.clone().notified_owned()));
+            self.check_again()?;
+        }
+        Ok(())
+    }
+
+    /// Names the subject of the call for the audit log.
+    pub fn about(&self, what: impl FnOnce() -> String) {
+        if let Some(state) = &self.0 {
+            state.what.get_or_init(what);
+        }
+    }
+
+    /// Names the user whom a sign-in claims to be.
+    pub fn claims_to_be(&self, name: &str) {
+        if let Some(state) = &self.0 {
+            state.claimed.get_or_init(|| name.to_owned());
+        }
+    }
+
+    pub fn audits_writes(&self) -> bool {
+        self.0.as_ref().is_some_and(|state| state.access.audit.has_writes)
+    }
+
+    /// Records the error if it is a refusal, and returns it.
+    pub fn refuse(&self, error: TxnError) -> TxnError {
+        if let Some(state) = self.0.as_ref().filter(|_| REFUSALS.contains(&error.reason)) {
+            state.is_recorded.store(true, Ordering::Relaxed);
+            state.record(state.what.get().unwrap_or(&error.message), Err(&error));
+        }
+        error
+    }
+
+    /// Records one write.
+    pub fn record(&self, what: &str, outcome: Result<(), &TxnError>) {
+        if let Some(state) = &self.0 {
+            state.record(what, outcome);
+        }
+    }
+
+    /// Records that an administrative stream has begun. It may run for days.
+    pub fn record_start(&self) {
+        if let Some(state) = &self.0 {
+            state.record(format!("start {}", state.what.get().map_or("", String::as_str)).trim_end(), Ok(()));
+        }
+    }
+
+    /// Records the end of an administrative call, unless it has its line already.
+    pub fn finish(&self, outcome: Result<(), &TxnError>) {
+        if let Some(state) = self.0.as_ref().filter(|state| !state.is_recorded.swap(true, Ordering::Relaxed)) {
+            state.record(state.what.get().map_or("", String::as_str), outcome);
+        }
+    }
+}
+
+impl State {
+    fn needs_policy(&self) -> bool {
+        let is_open = matches!(self.need, Need::Nothing | Need::Tls | Need::Node);
+        self.access.tls.is_some() && !is_open && !matches!(self.who, Who::Node(_))
+    }
+
+    /// The caller's user, or `None` while access control is off.
+    fn user<'a>(&self, policy: &'a Policy) -> Result<Option<(&'a StoredUser, &'a Rights)>, TxnError> {
+        let user = match &self.who {
+            Who::Node(_) => return Ok(None),
+            Who::Anonymous if self.access.allow_plain && !policy.is_enabled() && !self.call.is_about_users() => None,
+            Who::Anonymous => {
+                let text = "this call needs a certificate or a token: pass --certs with a user's directory, or --user";
+                return Err(TxnError::invalid(reason::NOT_SIGNED_IN, text));
+            }
+            Who::Certificate(_) if !policy.is_enabled() => None,
+            Who::Certificate(name) => Some(policy.user(name).ok_or_else(|| {
+                let text = format!("the certificate names {name:?}, who is not a user; `calamus user add` creates one");
+                TxnError::invalid(reason::UNKNOWN_USER, text)
+            })?),
+            Who::Token(token) => {
+                let has_key =
+                    |user: &StoredUser| user.verifier.as_ref().is_some_and(|v| v.public_key == token.public_key);
+                Some(policy.user(&token.claims.user).filter(|(user, _)| has_key(user)).ok_or_else(bad_token)?)
+            }
+        };
+        Ok(user.filter(|_| policy.is_enabled()))
+    }
+
+    fn record(&self, what: &str, outcome: Result<(), &TxnError>) {
+        let (who, by) = self.claimed.get().map_or(self.who.describe(), |name| (name, "password"));
+        let (outcome, reason) = match outcome {
+            Ok(()) => ("ok", ""),
+            Err(error) if REFUSALS.contains(&error.reason) => ("refused", error.reason),
+            Err(error) if error.outcome == Outcome::Unknown => ("unknown", error.reason),
+            Err(error) => ("failed", error.reason),
+        };
+        self.access.audit.record(Event { who, by, from: self.from, call: &self.call.name(), what, outcome, reason });
+    }
+}
+
+/// Fails unless this call may come without TLS.
+fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
+    let is_open = access.tls.is_none() || access.allow_plain && !access.policy()?.is_enabled();
+    let text = if !is_open {
+        "this node requires TLS: pass --certs DIR, or give the client the cluster's ca.crt"
+    } else if call.is_about_users() {
+        "users and roles need TLS: start the nodes with --certs, and pass --certs here too"
+    } else {
+        return Ok(());
+    };
+    Err(TxnError::invalid(reason::TLS_REQUIRED, text))
+}
+
+fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) -> Result<Who, TxnError> {
+    let by_certificate = match proof {
+        _ if call.need == Need::Nothing => return Ok(Who::Anonymous),
+        Proof::Plain => return check_plain(access, call).map(|()| Who::Anonymous),
+        Proof::BadCertificate(why) => {
+            let text = format!("{why}; get a current one from this cluster's authority: `calamus pki`");
+            return Err(TxnError::invalid(reason::BAD_CERTIFICATE, text));
+        }
+        Proof::NoCertificate => &Who::Anonymous,
+        Proof::Certificate { who, .. } => who,
+    };
+    match (call.need, headers.get(TOKEN_METADATA)) {
+        (Need::Node, _) if !matches!(by_certificate, Who::Node(_)) => {
+            Err(TxnError::invalid(reason::NOT_A_NODE, "only a node's certificate may make this call"))
+        }
+        (Need::Node | Need::Tls, _) | (_, None) => Ok(by_certificate.clone()),
+        (_, Some(header)) => access.token(header.as_bytes()).map(Who::Token),
+    }
+}

@@ -1,0 +1,152 @@
+//! Every gRPC call, with what it needs. A node serves no call that is missing here, and a test finds such a call.
+
+use calamus_proto::v1::Privilege::{self, Backup, Membership, Status, Users};
+
+use self::Need::{Data, Identity, Node, Nothing, Right, Tls};
+
+/// What a caller must present, on a node that requires TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Not even TLS, because the probes of Kubernetes have none.
+    Nothing,
+    /// Only TLS.
+    Tls,
+    /// A certificate or a token.
+    Identity,
+    /// The same. The handler then checks the trees and keys, or the owner of the session.
+    Data,
+    /// A role with this privilege.
+    Right(Privilege),
+    /// A node's certificate.
+    Node,
+}
+
+/// A line of the table.
+#[derive(Debug)]
+pub struct Call {
+    pub path: &'static str,
+    pub need: Need,
+    /// It counts as a stream for the limits.
+    pub is_stream: bool,
+    /// Each message of its answer is checked again, and can be withheld.
+    pub is_read: bool,
+    /// It is recorded whatever its outcome.
+    pub is_audited: bool,
+    /// A new node serves it before it knows the users.
+    pub is_for_new_nodes: bool,
+}
+
+const fn call(path: &'static str, need: Need) -> Call {
+    Call { path, need, is_stream: false, is_read: false, is_audited: false, is_for_new_nodes: false }
+}
+
+impl Call {
+    const fn stream(self) -> Call {
+        Call { is_stream: true, ..self }
+    }
+
+    const fn reads(self) -> Call {
+        Call { is_read: true, ..self }
+    }
+
+    const fn audited(self) -> Call {
+        Call { is_audited: true, ..self }
+    }
+
+    const fn for_new_nodes(self) -> Call {
+        Call { is_for_new_nodes: true, ..self }
+    }
+
+    /// The line for a request's path.
+    pub fn find(path: &str) -> Option<&'static Call> {
+        CALLS.iter().find(|call| call.path == path)
+    }
+
+    /// Whether it needs TLS even on a node that takes plain connections.
+    pub fn is_about_users(&self) -> bool {
+        self.path.starts_with("/calamus.v1.Auth/")
+    }
+
+    /// The name for people, such as `Kv.Get`.
+    pub fn name(&self) -> String {
+        self.path.rsplit('.').next().unwrap_or(self.path).replace('/', ".")
+    }
+}
+
+/// The most frequent calls come first.
+static CALLS: &[Call] = &[
+    call("/calamus.v1.Kv/Txn", Data),
+    call("/calamus.v1.Kv/TxnStream", Data).stream(),
+    call("/calamus.v1.Kv/Get", Data).reads(),
+    call("/calamus.v1.Kv/Scan", Data).stream().reads(),
+    call("/calamus.v1.Kv/ListTrees", Data).reads(),
+    call("/calamus.v1.Kv/OpenSession", Data),
+    call("/calamus.v1.Kv/CloseSession", Data),
+    call("/calamus.v1.Kv/Resolve", Data),
+    call("/calamus.v1.Ranges/Split", Data).reads(),
+    call("/calamus.v1.Watch/Watch", Data).stream().reads(),
+    call("/calamus.v1.Watch/WatchBatches", Data).stream().reads(),
+    call("/calamus.v1.Cluster/Status", Right(Status)).for_new_nodes(),
+    call("/calamus.v1.Cluster/Add", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Promote", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Observe", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Replace", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Remove", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Transfer", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Freeze", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/SeedFrom", Right(Membership)).audited().for_new_nodes(),
+    call("/calamus.v1.Backup/Run", Right(Backup)).stream().reads().audited(),
+    call("/calamus.v1.Backup/Stream", Right(Backup)).stream().reads().audited(),
+    call("/calamus.v1.Backup/List", Right(Backup)).audited(),
+    call("/calamus.v1.Backup/Status", Right(Backup)).audited(),
+    call("/calamus.v1.Auth/SignIn", Tls).audited(),
+    call("/calamus.v1.Auth/WhoAmI", Identity),
+    call("/calamus.v1.Auth/List", Right(Users)).reads().audited(),
+    call("/calamus.v1.Auth/Change", Right(Users)).audited(),
+    call("/calamus.raft.v1.Raft/Heartbeat", Node),
+    call("/calamus.raft.v1.Raft/Vote", Node),
+    call("/calamus.raft.v1.Raft/PreVote", Node),
+    call("/calamus.raft.v1.Raft/TransferLeader", Node),
+    call("/calamus.raft.v1.Raft/LeaderLost", Node),
+    call("/calamus.raft.v1.Raft/Introduce", Node),
+    call("/calamus.raft.v1.Raft/Meet", Node),
+    call("/calamus.raft.v1.Raft/ReadIndex", Node),
+    call("/calamus.raft.v1.Raft/Forward", Node),
+    call("/calamus.raft.v1.Raft/FetchPage", Node),
+    call("/calamus.raft.v1.Raft/FetchFrame", Node),
+    call("/calamus.raft.v1.Raft/Append", Node).stream(),
+    call("/calamus.raft.v1.Raft/InstallSnapshot", Node).stream(),
+    call("/calamus.raft.v1.Raft/Seed", Node).stream(),
+    call("/grpc.health.v1.Health/Check", Nothing),
+    call("/grpc.health.v1.Health/Watch", Nothing).stream(),
+    call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Identity).stream(),
+    call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Identity).stream(),
+];
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    #[test]
+    fn the_table_has_exactly_the_calls_of_the_descriptors() {
+        let sets = [
+            calamus_proto::FILE_DESCRIPTOR_SET,
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+        ];
+        let mut count = 0;
+        for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
+            for (service, method) in file.service.iter().flat_map(|one| one.method.iter().map(move |m| (one, m))) {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let call = Call::find(&path).unwrap_or_else(|| panic!("{path} needs a line in the table"));
+                assert_eq!(call.is_stream, method.server_streaming(), "{path}");
+                count += 1;
+            }
+        }
+        assert_eq!(count, CALLS.len());
+    }
+}

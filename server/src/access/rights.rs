@@ -1,0 +1,236 @@
+//! Whether a user's grants cover a key, a range or a transaction. An error completes the sentence "the user may not ...".
+//!
+//! | operation | needs |
+//! | --- | --- |
+//! | guard, get, scan, split, watch | read |
+//! | put, which may create its tree; delete, range delete, put-next | write |
+//! | add | both, because it returns the value |
+//! | create or drop a tree | write on all its keys |
+//! | rename a tree | both on all keys of the old name, and write on all of the new one |
+
+use std::sync::Arc;
+
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{Grant, Operation, Privilege, Range, TxnRequest, WatchRequest};
+use calamus_replication::leader::execute::range::KeyRange;
+
+/// A grant whose range is well formed.
+#[derive(Debug)]
+pub struct Area {
+    grant: Grant,
+    keys: KeyRange,
+}
+
+impl Area {
+    pub fn of(grant: &Grant) -> Result<Area, String> {
+        let keys =
+            KeyRange::from_message(grant.range.as_ref()).map_err(|(_, why)| format!("the grant's range: {why}"))?;
+        Ok(Area { grant: grant.clone(), keys })
+    }
+
+    /// Whether both name the same trees and keys.
+    pub fn is_same(&self, other: &Area) -> bool {
+        (&self.grant.tree, self.grant.tree_is_prefix, &self.keys)
+            == (&other.grant.tree, other.grant.tree_is_prefix, &other.keys)
+    }
+
+    fn has_tree(&self, tree: &str) -> bool {
+        if self.grant.tree_is_prefix { tree.starts_with(&self.grant.tree) } else { tree == self.grant.tree }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    Read,
+    Write,
+}
+
+impl Action {
+    fn word(self) -> &'static str {
+        if self == Action::Read { "read" } else { "write" }
+    }
+}
+
+pub type Verdict = Result<(), String>;
+
+/// The rights of one user: the areas of each role, and all privileges.
+pub struct Rights {
+    areas: Vec<Arc<[Area]>>,
+    privileges: Vec<Privilege>,
+}
+
+impl Rights {
+    pub fn new(areas: Vec<Arc<[Area]>>, privileges: Vec<Privilege>) -> Rights {
+        Rights { areas, privileges }
+    }
+
+    fn areas(&self, action: Action) -> impl Iterator<Item = &Area> {
+        let all = self.areas.iter().flat_map(|areas| areas.iter());
+        all.filter(move |area| if action == Action::Read { area.grant.read } else { area.grant.write })
+    }
+
+    pub fn has(&self, privilege: Privilege) -> Verdict {
+        let what = match privilege {
+            _ if self.privileges.contains(&privilege) => return Ok(()),
+            Privilege::Status => "see the status",
+            Privilege::Backup => "run backups",
+            Privilege::Membership => "change the membership",
+            Privilege::Users | Privilege::Unspecified => "manage users",
+        };
+        Err(what.to_owned())
+    }
+
+    /// Whether any grant concerns this tree.
+    pub fn knows_tree(&self, tree: &str) -> bool {
+        self.areas(Action::Read).chain(self.areas(Action::Write)).any(|area| area.has_tree(tree))
+    }
+
+    /// No tree has the empty name, so only a grant for all trees matches it.
+    pub fn has_all_trees(&self) -> bool {
+        self.range(Action::Read, "", None).and(self.range(Action::Write, "", None)).is_ok()
+    }
+
+    /// Sessions are limited in number, so only a user who writes may open one.
+    pub fn writes_anywhere(&self) -> Verdict {
+        self.areas(Action::Write)
+            .next()
+            .map(drop)
+            .ok_or_else(|| "write to any tree, and so needs no session".to_owned())
+    }
+
+    pub fn key(&self, action: Action, tree: &str, key: &[u8]) -> Verdict {
+        if self.areas(action).any(|area| area.has_tree(tree) && area.keys.contains(key)) {
+            return Ok(());
+        }
+        Err(format!("{} the key {} of the tree {}", action.word(), quote(key), quote(tree.as_bytes())))
+    }
+
+    /// Several grants may cover a range together. A malformed range counts as the whole tree.
+    pub fn range(&self, action: Action, tree: &str, range: Option<&Range>) -> Verdict {
+        let wanted = KeyRange::from_message(range).unwrap_or_else(|_| KeyRange::all());
+        let mut next = wanted.start();
+        while let Some(area) = self.areas(action).find(|area| area.has_tree(tree) && area.keys.contains(next)) {
+            match area.keys.end() {
+                Some(end) if wanted.end().is_none_or(|wanted| end < wanted) => next = end,
+                _ => return Ok(()),
+            }
+        }
+        let keys = if wanted == KeyRange::all() { "all keys" } else { "all keys in that range" };
+        Err(format!("{} {keys} of the tree {}", action.word(), quote(tree.as_bytes())))
+    }
+
+    /// Both branches count, so that the outcome of the guards does not decide whether the transaction is allowed.
+    pub fn txn(&self, txn: &TxnRequest) -> Verdict {
+        txn.guards.iter().try_for_each(|guard| self.key(Action::Read, &guard.tree, &guard.key))?;
+        txn.operations.iter().chain(&txn.otherwise).try_for_each(|operation| self.operation(operation))
+    }
+
+    fn operation(&self, operation: &Operation) -> Verdict {
+        use Action::{Read, Write};
+        match &operation.kind {
+            Some(Kind::Put(put)) => self.key(Write, &put.tree, &put.key),
+            Some(Kind::Delete(delete)) => self.key(Write, &delete.tree, &delete.key),
+            Some(Kind::DeleteRange(delete)) => self.range(Write, &delete.tree, delete.range.as_ref()),
+            Some(Kind::Get(get)) => self.key(Read, &get.tree, &get.key),
+            Some(Kind::Scan(scan)) => self.range(Read, &scan.tree, scan.range.as_ref()),
+            Some(Kind::Add(add)) => self.key(Write, &add.tree, &add.key).and(self.key(Read, &add.tree, &add.key)),
+            Some(Kind::PutNext(put)) => {
+                self.range(Write, &put.tree, Some(&Range { prefix: put.prefix.clone(), ..Range::default() }))
+            }
+            Some(Kind::CreateTree(create)) => self.range(Write, &create.tree, None),
+            Some(Kind::DropTree(drop)) => self.range(Write, &drop.tree, None),
+            Some(Kind::RenameTree(rename)) => {
+                self.range(Read, &rename.tree, None)?;
+                self.range(Write, &rename.tree, None)?;
+                self.range(Write, &rename.new_name, None)
+            }
+            // Validation rejects these.
+            Some(Kind::Session(_)) | None => Ok(()),
+        }
+    }
+
+    /// System trees hold the results of other users' transactions, so a watcher of them needs what a backup needs.
+    pub fn watch(&self, watch: &WatchRequest) -> Verdict {
+        if watch.tree.starts_with('$') || watch.tree.is_empty() && watch.include_system {
+            self.has(Privilege::Backup).map_err(|_| "watch system trees, which takes the right to run backups")?;
+        }
+        let verdict = self.range(Action::Read, &watch.tree, watch.range.as_ref());
+        verdict.map_err(|why| if watch.tree.is_empty() { "read all trees".to_owned() } else { why })
+    }
+}
+
+/// Quotes the start of a key or name, as printable ASCII.
+pub fn quote(bytes: &[u8]) -> String {
+    const SHOWN: usize = 64;
+    format!("\"{}\"{}", bytes[..bytes.len().min(SHOWN)].escape_ascii(), if bytes.len() > SHOWN { "..." } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_client::{Op, Txn, range};
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    fn rights(grants: &[(&str, &str, Range)]) -> Rights {
+        let area = |(actions, tree, range): &(&str, &str, Range)| {
+            let (read, write, range) = (actions.contains('r'), actions.contains('w'), Some(range.clone()));
+            let (tree, tree_is_prefix) = (tree.trim_end_matches('*').to_owned(), tree.ends_with('*'));
+            Area::of(&Grant { read, write, tree, tree_is_prefix, range }).unwrap()
+        };
+        Rights::new(vec![grants.iter().map(area).collect()], Vec::new())
+    }
+
+    #[test]
+    fn a_range_is_covered_exactly_if_each_of_its_keys_is() {
+        let seed = rand::random();
+        let mut rng = rand::rngs::SmallRng::seed_from_u64(seed);
+        // 0 and 9 stand for no bound.
+        let mut draw = || {
+            let start = rng.random_range(0..9_u8);
+            let end = rng.random_range(start + 1..=9);
+            let bound = |at: u8| if at % 9 == 0 { Vec::new() } else { vec![at] };
+            (start..end, range::between(bound(start), bound(end)))
+        };
+        for _ in 0..2000 {
+            let (granted, (mut keys, wanted)) = ([draw(), draw(), draw()], draw());
+            let expected = keys.all(|key| granted.iter().any(|(keys, _)| keys.contains(&key)));
+            let rights = rights(&granted.map(|(_, range)| ("r", "t", range)));
+            assert_eq!(rights.range(Action::Read, "t", Some(&wanted)).is_ok(), expected, "seed {seed}");
+            assert!(rights.range(Action::Write, "t", Some(&wanted)).is_err());
+        }
+    }
+
+    #[test]
+    fn each_operation_needs_its_right() {
+        let all = range::all;
+        let rights =
+            rights(&[("r", "r", all()), ("w", "w", all()), ("rw", "app.*", all()), ("rw", "k", range::prefix("a/"))]);
+        let allowed = |txn: &dyn Fn(&str) -> Txn| {
+            let trees = ["r", "w", "app.x", "app", "k", "rr"].into_iter();
+            trees.filter(|tree| rights.txn(txn(tree).request()).is_ok()).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(allowed(&|tree| Txn::new().put(tree, "a/1", "v")), "w app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().delete(tree, "a0")), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().guard_exists(tree, "b")), "r app.x");
+        assert_eq!(allowed(&|tree| Txn::new().or_else(Op::get(tree, "a/"))), "r app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().scan(tree, range::prefix("a"), 0, false)), "r app.x");
+        assert_eq!(allowed(&|tree| Txn::new().delete_range(tree, range::prefix("a/b"))), "w app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().add(tree, "a/n", 1)), "app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().put_next(tree, "a", "v")), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().create_tree(tree)), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().drop_tree(tree)), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::rename_tree(tree, "app.y"))), "app.x");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::rename_tree("app.y", tree))), "w app.x");
+    }
+
+    #[test]
+    fn watching_everything_needs_everything() {
+        let watch =
+            |tree: &str, include_system| WatchRequest { tree: tree.into(), include_system, ..Default::default() };
+        let (some, all) = (rights(&[("r", "app*", range::all())]), rights(&[("r", "*", range::all())]));
+        assert!(some.watch(&watch("apple", false)).is_ok() && some.watch(&watch("", false)).is_err());
+        assert!(all.watch(&watch("", false)).is_ok());
+        assert!(all.watch(&watch("", true)).is_err() && all.watch(&watch("$sessions", true)).is_err());
+    }
+}

@@ -1,0 +1,156 @@
+//! `calamus.v1.Auth`: sign-in, users and roles, on any node. See [`crate::access`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_proto::v1::auth_server::Auth;
+use calamus_proto::v1::change_access_request::Change;
+use calamus_proto::v1::{
+    ChangeAccessRequest, ChangeAccessResponse, Consistency, ListAccessRequest, ListAccessResponse, Member, NodeStatus,
+    SignInRequest, SignInResponse, User, WhoAmIRequest, WhoAmIResponse, security,
+};
+use calamus_replication::error::{TxnError, reason};
+use calamus_replication::{Node, NodeError};
+use futures::future::join_all;
+use tonic::{Request, Response, Status};
+
+use super::status::{of_node_error, of_txn_error};
+use crate::access::caller::Who;
+use crate::access::policy::{Policy, StoredUser};
+use crate::access::{Access, Caller, change};
+use crate::peer;
+
+/// How long a change waits for each member to apply it.
+const CONFIRM_LIMIT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub struct AuthService {
+    pub node: Node,
+    pub access: Arc<Access>,
+}
+
+fn failed(error: TxnError) -> Status {
+    of_txn_error(&error)
+}
+
+/// Fails for a program that mounts the services without admission.
+fn caller_of<T>(request: &Request<T>) -> Result<Caller, Status> {
+    let plain = || failed(TxnError::invalid(reason::TLS_REQUIRED, "users and roles need a node with TLS"));
+    Some(Caller::of(request)).filter(Caller::is_active).ok_or_else(plain)
+}
+
+#[tonic::async_trait]
+impl Auth for AuthService {
+    async fn sign_in(&self, request: Request<SignInRequest>) -> Result<Response<SignInResponse>, Status> {
+        let caller = caller_of(&request)?;
+        caller.claims_to_be(&request.get_ref().user);
+        let from = caller.address().expect("the caller is active");
+        self.access.sign_in(request.into_inner(), from).await.map(Response::new).map_err(failed)
+    }
+
+    async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
+        let (caller, policy) = (caller_of(&request)?, self.access.policy().map_err(failed)?);
+        let (name, by) = caller.who().describe();
+        let user = policy.user(name).filter(|_| !caller.is_node());
+        let mut roles = policy.stored().all_roles();
+        roles.retain(|role| user.is_some_and(|(user, _)| user.roles.contains(&role.name)));
+        Ok(Response::new(WhoAmIResponse { enabled: policy.is_enabled(), name: name.into(), by: by.into(), roles }))
+    }
+
+    async fn list(&self, request: Request<ListAccessRequest>) -> Result<Response<ListAccessResponse>, Status> {
+        let policy = self.newest_policy(&caller_of(&request)?).await?;
+        let stored = policy.stored();
+        let user = |user: &StoredUser| User {
+            name: user.name.clone(),
+            roles: user.roles.clone(),
+            has_password: user.verifier.is_some(),
+        };
+        let users = stored.users.iter().map(user).collect();
+        Ok(Response::new(ListAccessResponse { enabled: stored.enabled, users, roles: stored.all_roles() }))
+    }
+
+    async fn change(&self, request: Request<ChangeAccessRequest>) -> Result<Response<ChangeAccessResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let empty =
+            || of_node_error(&NodeError::Invalid("the request has no change that this version knows".to_owned()));
+        let mut change = request.into_inner().change.ok_or_else(empty)?;
+        if let Change::Enable(first) = &mut change
+            && first.name.is_empty()
+            && matches!(caller.who(), Who::Certificate(_) | Who::Token(_))
+        {
+            first.name = caller.who().describe().0.to_owned();
+        }
+        caller.about(|| change::describe(&change));
+        let verifier = match change::user_change(&mut change).and_then(|user| user.password.take()) {
+            Some(password) => Some(
+                self.access
+                    .verifier_of(password.text, caller.address().expect("the caller is active"))
+                    .await
+                    .map_err(failed)?,
+            ),
+            None => None,
+        };
+        loop {
+            let policy = self.newest_policy(&caller).await?;
+            let next = change::apply(policy.stored().clone(), &change, verifier.clone());
+            let next = next.map_err(|error| of_node_error(&error))?;
+            if matches!(change, Change::Enable(_)) {
+                self.check_all_require_tls().await.map_err(|error| of_node_error(&error))?;
+            }
+            let done = self.node.system_txn(next.replace(policy.version())).await.map_err(failed)?;
+            if done.guards_held {
+                let unconfirmed = self.wait_for_members(done.txn_id).await;
+                return Ok(Response::new(ChangeAccessResponse { txn_id: done.txn_id, unconfirmed }));
+            }
+        }
+    }
+}
+
+impl AuthService {
+    /// The policy after a linearizable read. The caller is checked after it was read, so by it or by a later one.
+    async fn newest_policy(&self, caller: &Caller) -> Result<Arc<Policy>, Status> {
+        self.node.read(Consistency::Linearizable).await.map_err(failed)?;
+        let policy = self.access.policy().map_err(failed)?;
+        caller.require(|_| Ok(())).map(|()| policy).map_err(failed)
+    }
+
+    async fn status_of(&self, member: &Member) -> Option<NodeStatus> {
+        let answer = peer::status(&self.node.way_to(member), false, CONFIRM_LIMIT).await;
+        answer.ok()?.node.filter(|status| status.raft_id == member.raft_id)
+    }
+
+    /// A member that takes plain connections would be cut off, or would let them past access control.
+    async fn check_all_require_tls(&self) -> Result<(), NodeError> {
+        for member in self.node.members() {
+            let why = match self.status_of(&member).await.map(|status| status.security.unwrap_or_default().tls()) {
+                Some(security::Tls::Required) => continue,
+                Some(_) => "takes connections without TLS; restart it with --certs and without --allow-plain",
+                None => "does not answer; start it with --certs, or remove it",
+            };
+            return Err(NodeError::Refused(format!(
+                "access control needs TLS on every member, and {} {why}",
+                member.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the members that are down, or have not applied `txn_id` in time.
+    async fn wait_for_members(&self, txn_id: u64) -> Vec<String> {
+        let confirm = async |member: &Member| {
+            while self.status_of(member).await?.applied_txn < txn_id {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Some(())
+        };
+        let members = self.node.members();
+        let confirmed =
+            join_all(members.iter().map(|member| tokio::time::timeout(CONFIRM_LIMIT, confirm(member)))).await;
+        members
+            .iter()
+            .zip(confirmed)
+            .filter(|(_, done)| *done != Ok(Some(())))
+            .map(|(member, _)| member.name.clone())
+            .collect()
+    }
+}

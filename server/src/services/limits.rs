@@ -1,0 +1,220 @@
+//! The limits on one client. Connections count by address; calls, streams and bytes by user, or else by address.
+//!
+//! A refusal changes nothing and may be retried.
+
+use std::borrow::Borrow;
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use calamus_replication::error::{TxnError, reason};
+use parking_lot::Mutex;
+
+use super::handshake::Origin;
+use crate::access::Caller;
+use crate::access::caller::Who;
+use crate::config::security::ClientLimits;
+
+/// This many connections beyond the limit are still told why they are refused, or may turn out to be a peer's.
+const SURPLUS_CONNECTIONS: usize = 64;
+/// Smaller answers are bounded by the number of calls.
+const COUNTED_ANSWER_BYTES: usize = 16 << 10;
+const ANSWER_FACTOR: usize = 4;
+
+/// What one client holds.
+#[derive(Default)]
+pub struct Usage {
+    connections: AtomicUsize,
+    calls: AtomicUsize,
+    streams: AtomicUsize,
+    request_bytes: AtomicUsize,
+    answer_bytes: AtomicUsize,
+}
+
+/// The usage of each client. Idle clients are dropped whenever the table has doubled.
+struct Clients<K>(Mutex<(HashMap<K, Arc<Usage>>, usize)>);
+
+impl<K: Hash + Eq> Clients<K> {
+    fn of<Q: Hash + Eq + ToOwned<Owned = K> + ?Sized>(&self, key: &Q) -> Arc<Usage>
+    where
+        K: Borrow<Q>,
+    {
+        let (all, sweep_at) = &mut *self.0.lock();
+        if let Some(usage) = all.get(key) {
+            return usage.clone();
+        }
+        if all.len() >= *sweep_at {
+            all.retain(|_, usage| Arc::strong_count(usage) > 1);
+            *sweep_at = 2 * all.len() + 64;
+        }
+        all.entry(key.to_owned()).or_default().clone()
+    }
+}
+
+pub struct Limits {
+    pub config: ClientLimits,
+    addresses: Clients<IpAddr>,
+    users: Clients<String>,
+}
+
+/// A connection's place among those of its address.
+pub struct Place {
+    pub usage: Arc<Usage>,
+    /// It came beyond the limit.
+    pub is_surplus: bool,
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.usage.connections.fetch_sub(1, Relaxed);
+    }
+}
+
+fn reached(what: std::fmt::Arguments<'_>, flag: &str) -> TxnError {
+    let text =
+        format!("{what}, which is the node's limit ({flag}); this call did nothing; try again with fewer at once");
+    TxnError::not_committed(reason::CLIENT_LIMIT, text)
+}
+
+impl Limits {
+    pub fn new(config: ClientLimits) -> Arc<Limits> {
+        Arc::new(Limits { config, addresses: Clients(Mutex::default()), users: Clients(Mutex::default()) })
+    }
+
+    /// Counts a new connection; `None` if it must be closed at once.
+    pub fn connect(&self, address: IpAddr) -> Option<Place> {
+        let (usage, limit) = (self.addresses.of(&address), self.config.client_connections as usize);
+        let before = usage.connections.fetch_add(1, Relaxed);
+        Some(Place { usage, is_surplus: before >= limit }).filter(|_| before < limit + SURPLUS_CONNECTIONS)
+    }
+
+    /// Counts a new call.
+    pub fn admit(&self, origin: &Origin, caller: &Caller, is_stream: bool) -> Result<Arc<Ticket>, TxnError> {
+        let ClientLimits { client_connections, client_calls, client_streams, client_mib, .. } = self.config;
+        if origin.is_surplus {
+            return Err(reached(
+                format_args!("this address has {client_connections} connections"),
+                "--client-connections",
+            ));
+        }
+        let usage = match caller.who() {
+            Who::Anonymous => origin.usage.clone(),
+            user => self.users.of(user.describe().0),
+        };
+        let ticket = Ticket { usage, is_stream, bytes: AtomicUsize::new(0), limit_mib: client_mib as usize };
+        let before = ticket.counter().fetch_add(1, Relaxed);
+        match is_stream {
+            true if before >= client_streams as usize => {
+                Err(reached(format_args!("this client has {client_streams} open streams"), "--client-streams"))
+            }
+            false if before >= client_calls as usize => {
+                Err(reached(format_args!("this client has {client_calls} calls in flight"), "--client-calls"))
+            }
+            _ => ticket.check_answers().map(|()| Arc::new(ticket)),
+        }
+    }
+}
+
+/// One call's share of its client's usage, until it is dropped.
+pub struct Ticket {
+    usage: Arc<Usage>,
+    is_stream: bool,
+    /// The bytes of the call's unanswered requests.
+    bytes: AtomicUsize,
+    limit_mib: usize,
+}
+
+impl Ticket {
+    fn counter(&self) -> &AtomicUsize {
+        if self.is_stream { &self.usage.streams } else { &self.usage.calls }
+    }
+
+    /// Counts a piece of a request. A stream may go on to twice the limit, so that it can refuse single calls instead.
+    pub fn receive(&self, bytes: usize) -> Result<(), TxnError> {
+        self.bytes.fetch_add(bytes, Relaxed);
+        self.usage.request_bytes.fetch_add(bytes, Relaxed);
+        self.check_requests(if self.is_stream { 2 } else { 1 })
+    }
+
+    fn check_requests(&self, factor: usize) -> Result<(), TxnError> {
+        if self.usage.request_bytes.load(Relaxed) <= (factor * self.limit_mib) << 20 {
+            return Ok(());
+        }
+        Err(reached(format_args!("this client has {} MiB of unanswered requests", self.limit_mib), "--client-mib"))
+    }
+
+    /// For a stream of requests, which has just completed a message: only this many of its bytes still wait. Fails if
+    /// the calls of that message must be refused.
+    pub fn keep(&self, bytes: usize) -> Result<(), TxnError> {
+        self.usage.request_bytes.fetch_add(bytes, Relaxed);
+        self.usage.request_bytes.fetch_sub(self.bytes.swap(bytes, Relaxed), Relaxed);
+        self.check_requests(1).and_then(|()| self.check_answers())
+    }
+
+    /// For a stream of requests: this many of the bytes that it has kept are answered.
+    pub fn release(&self, bytes: usize) {
+        self.bytes.fetch_sub(bytes, Relaxed);
+        self.usage.request_bytes.fetch_sub(bytes, Relaxed);
+    }
+
+    fn check_answers(&self) -> Result<(), TxnError> {
+        let limit_mib = ANSWER_FACTOR * self.limit_mib;
+        if self.usage.answer_bytes.load(Relaxed) < limit_mib << 20 {
+            return Ok(());
+        }
+        Err(reached(format_args!("this client has not read {limit_mib} MiB of answers"), "four times --client-mib"))
+    }
+
+    /// Counts an answer until the result is dropped.
+    pub fn hold(&self, bytes: usize, may_refuse: bool) -> Result<Option<HeldAnswer>, TxnError> {
+        if bytes < COUNTED_ANSWER_BYTES {
+            return Ok(None);
+        }
+        if may_refuse {
+            self.check_answers()?;
+        }
+        self.usage.answer_bytes.fetch_add(bytes, Relaxed);
+        Ok(Some(HeldAnswer { bytes, usage: self.usage.clone() }))
+    }
+
+    /// Counts a message until the transport drops it, which may be long after the call has ended.
+    pub fn send(&self, message: Bytes, may_refuse: bool) -> Result<Bytes, TxnError> {
+        Ok(match self.hold(message.len(), may_refuse)? {
+            Some(held) => Bytes::from_owner(Unsent { message, _held: held }),
+            None => message,
+        })
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.counter().fetch_sub(1, Relaxed);
+        self.release(self.bytes.load(Relaxed));
+    }
+}
+
+pub struct HeldAnswer {
+    bytes: usize,
+    usage: Arc<Usage>,
+}
+
+struct Unsent {
+    message: Bytes,
+    _held: HeldAnswer,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.message
+    }
+}
+
+impl Drop for HeldAnswer {
+    fn drop(&mut self) {
+        self.usage.answer_bytes.fetch_sub(self.bytes, Relaxed);
+    }
+}

@@ -1,0 +1,160 @@
+//! Transactions and session calls, with their checks. Single calls and those of a stream share them.
+
+use std::time::Duration;
+
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{
+    CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Operation, ResolveRequest,
+    ResolveResponse, TxnRequest, TxnResponse,
+};
+use calamus_replication::Node;
+use calamus_replication::error::{TxnError, reason};
+use ring::digest::{SHA256, digest};
+
+use crate::access::Caller;
+use crate::access::caller::Who;
+use crate::access::rights::{Rights, quote};
+
+/// How many writes of a transaction the audit log names.
+const AUDITED_WRITES: usize = 16;
+
+pub async fn txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, TxnError> {
+    if !caller.is_active() {
+        return node.txn(request).await;
+    }
+    // Boxed, so that the future of an unchecked transaction stays small.
+    Box::pin(checked_txn(node, caller, request)).await
+}
+
+async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, TxnError> {
+    let check = async {
+        caller.require_current(|rights| rights.txn(&request)).await?;
+        let Some(session) = request.session else { return Ok(()) };
+        check_owner(node, caller, session.id).await?;
+        // A deposed leader may have caught up meanwhile.
+        caller.require(|rights| rights.txn(&request))
+    };
+    // Only a follower's check waits. It must not outlast the time that the client has given.
+    if request.timeout_ms == 0 || node.leads() {
+        check.await?;
+    } else {
+        let late =
+            |_| TxnError::not_committed(reason::TIMEOUT, "this node reached no leader in time; nothing was changed");
+        tokio::time::timeout(Duration::from_millis(request.timeout_ms.into()), check).await.map_err(late)??;
+    }
+    let mut record = WriteRecord { caller, what: caller.audits_writes().then(|| describe_writes(&request)).flatten() };
+    let result = node.txn(request).await;
+    if let Some(what) = record.what.take() {
+        let note = |done: &TxnResponse| {
+            format!("txn {}{}: ", done.txn_id, if done.guards_held { "" } else { ", guards failed" })
+        };
+        caller.record(&(result.as_ref().map(note).unwrap_or_default() + &what), result.as_ref().map(drop));
+    }
+    result
+}
+
+/// Records a write whose caller has gone before its outcome was known.
+struct WriteRecord<'a> {
+    caller: &'a Caller,
+    what: Option<String>,
+}
+
+impl Drop for WriteRecord<'_> {
+    fn drop(&mut self) {
+        if let Some(what) = &self.what {
+            self.caller.record(what, Err(&TxnError::unknown("cancelled", "")));
+        }
+    }
+}
+
+/// The writes of a transaction without their values; `None` if it only reads.
+fn describe_writes(request: &TxnRequest) -> Option<String> {
+    let operations = request.operations.iter().map(|one| ("", one));
+    let all = operations.chain(request.otherwise.iter().map(|one| ("otherwise ", one)));
+    let mut writes = all.filter_map(|(branch, operation)| Some((branch, write_of(operation)?)));
+    let describe = |(branch, (verb, tree, keys)): (&str, Write<'_>)| {
+        let keys = keys.iter().filter(|key| !key.is_empty()).map(|key| format!(" {}", quote(key)));
+        format!("{branch}{verb} {}{}", quote(tree.as_bytes()), keys.collect::<String>())
+    };
+    let mut parts: Vec<String> = writes.by_ref().take(AUDITED_WRITES).map(describe).collect();
+    parts.extend(Some(writes.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    (!parts.is_empty()).then(|| parts.join("; "))
+}
+
+/// A verb, a tree, and up to two keys or names.
+type Write<'a> = (&'static str, &'a str, [&'a [u8]; 2]);
+
+fn write_of(operation: &Operation) -> Option<Write<'_>> {
+    const NONE: &[u8] = &[];
+    Some(match operation.kind.as_ref()? {
+        Kind::Put(put) => ("put", &put.tree, [&put.key, NONE]),
+        Kind::Delete(delete) => ("delete", &delete.tree, [&delete.key, NONE]),
+        Kind::DeleteRange(delete) => match &delete.range {
+            Some(range) if !range.prefix.is_empty() => ("delete_prefix", &delete.tree, [&range.prefix, NONE]),
+            Some(range) if range.start.is_empty() && !range.end.is_empty() => {
+                ("delete_before", &delete.tree, [&range.end, NONE])
+            }
+            Some(range) => ("delete_range", &delete.tree, [&range.start, &range.end]),
+            None => ("delete_range", &delete.tree, [NONE; 2]),
+        },
+        Kind::Add(add) => ("add", &add.tree, [&add.key, NONE]),
+        Kind::PutNext(put) => ("put_next", &put.tree, [&put.prefix, NONE]),
+        Kind::CreateTree(create) => ("create_tree", &create.tree, [NONE; 2]),
+        Kind::DropTree(drop) => ("drop_tree", &drop.tree, [NONE; 2]),
+        Kind::RenameTree(rename) => ("rename_tree", &rename.tree, [rename.new_name.as_bytes(), NONE]),
+        Kind::Get(_) | Kind::Scan(_) | Kind::Session(_) => return None,
+    })
+}
+
+/// The caller as the owner of a session: 64 bits of the SHA-256 of its name, or 0 unless it is a user.
+fn owner_id(caller: &Caller) -> u64 {
+    if !matches!(caller.who(), Who::Certificate(_) | Who::Token(_)) {
+        return 0;
+    }
+    let hash = digest(&SHA256, caller.who().describe().0.as_bytes());
+    u64::from_le_bytes(*hash.as_ref().first_chunk().expect("a hash has 32 bytes")).max(1)
+}
+
+/// Session ids can be guessed, and a session holds the results of its transactions. So only its owner may use it. A
+/// session from before TLS has no owner, and is left to users who may read and write everything anyway.
+async fn check_owner(node: &Node, caller: &Caller, session_id: u64) -> Result<(), TxnError> {
+    if caller.with_user(|user| user.is_none())? {
+        return Ok(());
+    }
+    let owner = node.session_owner(session_id).await?;
+    caller.require(|rights| match owner {
+        0 if rights.has_all_trees() => Ok(()),
+        0 => Err("use a session that was opened without a certificate or token".to_owned()),
+        owner if owner == owner_id(caller) => Ok(()),
+        _ => Err("use another user's session".to_owned()),
+    })
+}
+
+pub async fn open_session(
+    node: &Node,
+    caller: &Caller,
+    request: OpenSessionRequest,
+) -> Result<OpenSessionResponse, TxnError> {
+    caller.require_current(Rights::writes_anywhere).await?;
+    node.open_session_for(request, owner_id(caller)).await
+}
+
+pub async fn close_session(
+    node: &Node,
+    caller: &Caller,
+    request: CloseSessionRequest,
+) -> Result<CloseSessionResponse, TxnError> {
+    caller.require_current(|_| Ok(())).await?;
+    match check_owner(node, caller, request.session_id).await {
+        Err(error) if error.reason == reason::NO_SUCH_SESSION => Ok(CloseSessionResponse { closed: false }),
+        Err(error) => Err(error),
+        Ok(()) => node.close_session(request).await,
+    }
+}
+
+/// Needs no grant: a user who has lost a right must still be able to learn what became of earlier transactions.
+pub async fn resolve(node: &Node, caller: &Caller, request: ResolveRequest) -> Result<ResolveResponse, TxnError> {
+    caller.require_current(|_| Ok(())).await?;
+    check_owner(node, caller, request.transaction.unwrap_or_default().id).await?;
+    node.resolve(request).await
+}

@@ -1,0 +1,144 @@
+//! What a certificate says. Nothing here checks that it is genuine.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Name};
+
+/// Marks a node's certificate: as its organisational unit, beside the node's name as the common name, or as the common
+/// name of a certificate that all nodes share. Other certificates of the same authority cannot act as nodes.
+pub const NODE_MARK: &str = "calamus-node";
+
+/// How long before its expiry a certificate is reported.
+pub const WARN_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * DAY_SECONDS);
+const DAY_SECONDS: u64 = 86_400;
+/// The last second of the year 9999.
+const LAST_SECOND: u64 = 253_402_300_799;
+
+/// Whom a certificate identifies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// The node with this name.
+    Node(String),
+    /// Any node.
+    AnyNode,
+    /// The user with this name.
+    User(String),
+    /// The authority with this name.
+    Authority(String),
+}
+
+impl Holder {
+    /// Whether the holder may act as a node.
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        matches!(self, Holder::Node(_) | Holder::AnyNode)
+    }
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Holder::Node(name) => write!(f, "the node {name:?}"),
+            Holder::AnyNode => f.write_str("any node"),
+            Holder::User(name) => write!(f, "the user {name:?}"),
+            Holder::Authority(name) => write!(f, "the authority {name:?}"),
+        }
+    }
+}
+
+/// The fields of a certificate that Calamus uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Certificate {
+    /// Whom it identifies.
+    pub holder: Holder,
+    /// The host names and IP addresses that it is valid for.
+    pub hosts: Vec<String>,
+    /// The common name of the authority that signed it.
+    pub issuer: String,
+    /// When it becomes valid.
+    pub begins: SystemTime,
+    /// When it expires.
+    pub expires: SystemTime,
+}
+
+impl Certificate {
+    /// Parses a certificate in DER; `None` if it is malformed.
+    #[must_use]
+    pub fn parse(der: &[u8]) -> Option<Certificate> {
+        let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        let name = common_name(parsed.subject());
+        let is_marked = parsed.subject().iter_organizational_unit().any(|unit| unit.as_str() == Ok(NODE_MARK));
+        let holder = match name {
+            name if parsed.is_ca() => Holder::Authority(name),
+            name if name == NODE_MARK => Holder::AnyNode,
+            name if is_marked => Holder::Node(name),
+            name => Holder::User(name),
+        };
+        let names = parsed.subject_alternative_name().ok()?;
+        let hosts = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
+        let (begins, expires) = (time(parsed.validity().not_before), time(parsed.validity().not_after));
+        Some(Certificate { holder, hosts, issuer: common_name(parsed.issuer()), begins, expires })
+    }
+
+    /// "expires on 2027-01-31, in 12 days", or "expired on 2026-01-31".
+    #[must_use]
+    pub fn expiry(&self) -> String {
+        Certificate::describe_expiry(self.expires)
+    }
+
+    /// As [`Self::expiry`], for any time.
+    #[must_use]
+    pub fn describe_expiry(expires: SystemTime) -> String {
+        let on = date(expires);
+        match expires.duration_since(SystemTime::now()).map(|left| (left.as_secs() + DAY_SECONDS / 2) / DAY_SECONDS) {
+            Err(_) => format!("expired on {on}"),
+            Ok(0 | 1) => format!("expires on {on}, in a day or less"),
+            Ok(days) => format!("expires on {on}, in {days} days"),
+        }
+    }
+
+    /// Whether it expires within [`WARN_BEFORE_EXPIRY`], or has expired.
+    #[must_use]
+    pub fn expires_soon(&self) -> bool {
+        self.expires < SystemTime::now() + WARN_BEFORE_EXPIRY
+    }
+
+    /// Its hosts, for a message.
+    #[must_use]
+    pub fn host_list(&self) -> String {
+        if self.hosts.is_empty() { "no host".to_owned() } else { self.hosts.join(", ") }
+    }
+}
+
+/// The day in UTC, as in 2027-01-31.
+#[must_use]
+pub fn date(time: SystemTime) -> String {
+    let time = time.clamp(UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(LAST_SECOND));
+    humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned()
+}
+
+/// Empty unless there is exactly one common name: readers disagree about which of several counts.
+fn common_name(name: &X509Name<'_>) -> String {
+    match name.iter_common_name().collect::<Vec<_>>()[..] {
+        [only] => only.as_str().unwrap_or_default().to_owned(),
+        _ => String::new(),
+    }
+}
+
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) => Some(name.escape_debug().to_string()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            Some(v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    }
+}
+
+fn time(time: ASN1Time) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0).min(LAST_SECOND))
+}

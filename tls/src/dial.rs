@@ -1,0 +1,167 @@
+//! Opens gRPC channels to nodes.
+
+use std::io;
+use std::sync::Arc;
+
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::Uri;
+use tonic::transport::{Channel, Endpoint};
+use tower::Service;
+
+use crate::material::{Role, Tls};
+use crate::verify::server_name;
+
+/// A connection, with or without TLS.
+pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
+
+/// Buffers the reads of a socket below TLS. rustls alone would make a system call for every 4 KiB.
+pub fn buffered<T: AsyncRead>(socket: T) -> BufReader<T> {
+    BufReader::with_capacity(32 << 10, socket)
+}
+
+/// The source of a connection error that a retry cannot mend: the other side has no acceptable certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Rejected(String);
+
+/// How to connect to nodes. The default is without TLS.
+#[derive(Clone, Debug, Default)]
+pub struct Dialer {
+    source: Option<Source>,
+    falls_back: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Source {
+    Files(Tls),
+    Fixed(Arc<ClientConfig>),
+}
+
+impl PartialEq for Dialer {
+    fn eq(&self, other: &Dialer) -> bool {
+        let same_source = match (&self.source, &other.source) {
+            (None, None) => true,
+            (Some(Source::Files(one)), Some(Source::Files(other))) => one.is_same(other),
+            (Some(Source::Fixed(one)), Some(Source::Fixed(other))) => Arc::ptr_eq(one, other),
+            _ => false,
+        };
+        same_source && self.falls_back == other.falls_back
+    }
+}
+
+impl Eq for Dialer {}
+
+impl Dialer {
+    /// Connects with TLS. A client reads its files again for each connection; a node calls [`Tls::reload`] itself.
+    #[must_use]
+    pub fn new(tls: Tls) -> Dialer {
+        Dialer { source: Some(Source::Files(tls)), falls_back: false }
+    }
+
+    /// Connects with the caller's own configuration.
+    #[must_use]
+    pub fn with_config(config: Arc<ClientConfig>) -> Dialer {
+        Dialer { source: Some(Source::Fixed(config)), falls_back: false }
+    }
+
+    /// Connects without TLS to a node that does not speak it. An attacker on the network can force that, so this is only
+    /// for the time in which a cluster moves to TLS.
+    #[must_use]
+    pub fn or_plain(self) -> Dialer {
+        Dialer { falls_back: true, ..self }
+    }
+
+    /// Whether every connection has TLS.
+    #[must_use]
+    pub fn is_secure(&self) -> bool {
+        self.source.is_some() && !self.falls_back
+    }
+
+    /// Connects to an endpoint whose URI is `http://HOST:PORT`.
+    ///
+    /// # Errors
+    /// If the connection or the handshake fails. Nothing was sent.
+    pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, tonic::transport::Error> {
+        match &self.source {
+            None => endpoint.connect().await,
+            Some(source) => Box::pin(self.with_origin(endpoint).connect_with_connector(self.connector(source))).await,
+        }
+    }
+
+    /// As [`Self::connect`], but the channel connects on first use.
+    #[must_use]
+    pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
+        match &self.source {
+            None => endpoint.connect_lazy(),
+            Some(source) => self.with_origin(endpoint).connect_with_connector_lazy(self.connector(source)),
+        }
+    }
+
+    /// Makes requests name the scheme `https`. With it in the endpoint's own URI, tonic might add TLS a second time.
+    fn with_origin(&self, endpoint: Endpoint) -> Endpoint {
+        match endpoint.uri().authority().and_then(|address| format!("https://{address}").parse().ok()) {
+            Some(origin) if self.is_secure() => endpoint.origin(origin),
+            _ => endpoint,
+        }
+    }
+
+    fn connector(
+        &self,
+        source: &Source,
+    ) -> impl Service<Uri, Response = Connected, Error = BoxError, Future = BoxFuture<Connected, BoxError>> + use<>
+    {
+        let (source, falls_back) = (source.clone(), self.falls_back);
+        tower::service_fn(move |uri| Box::pin(dial(uri, source.clone(), falls_back)) as BoxFuture<_, _>)
+    }
+}
+
+type Connected = TokioIo<Box<dyn Transport>>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+impl Source {
+    async fn config(self) -> Arc<ClientConfig> {
+        let tls = match self {
+            Source::Fixed(config) => return config,
+            Source::Files(tls) => tls,
+        };
+        if tls.current().role == Role::Client {
+            let files = tls.clone();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.reload(|_| Ok(()))).await {
+                tracing::warn!(%error, "connecting with the earlier certificates");
+            }
+        }
+        tls.current().client_config.clone()
+    }
+}
+
+async fn tcp(address: &str) -> io::Result<TcpStream> {
+    let socket = TcpStream::connect(address).await?;
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}
+
+async fn dial(uri: Uri, source: Source, falls_back: bool) -> Result<Connected, BoxError> {
+    let address = uri.authority().map_or("", |address| address.as_str());
+    let name = uri.host().and_then(server_name);
+    let name = name.ok_or_else(|| Rejected(format!("no certificate can name the host of {address}")))?;
+    let socket = buffered(tcp(address).await?);
+    let error = match TlsConnector::from(source.config().await).connect(name, socket).await {
+        Ok(stream) => return Ok(TokioIo::new(Box::new(stream))),
+        Err(error) => error,
+    };
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidMessage(_)) | None if falls_back => Ok(TokioIo::new(Box::new(tcp(address).await?))),
+        Some(rustls::Error::InvalidMessage(_)) => {
+            Err(Rejected("it does not speak TLS; start that node with --certs, or connect without TLS".into()).into())
+        }
+        Some(rustls::Error::General(why)) => Err(Rejected(why.clone()).into()),
+        Some(other) => Err(Rejected(format!("the TLS handshake failed: {other}")).into()),
+        None => Err(format!("the connection ended in the TLS handshake ({error}); does the node have --certs?").into()),
+    }
+}

@@ -1,0 +1,295 @@
+//! An authority in a directory, and the certificates that it has issued.
+//!
+//! ```text
+//! DIR/ca.crt          the trusted authorities: the current one, and older ones until they are retired
+//! DIR/ca.key          the current authority's key. No node needs it
+//! DIR/NAME/           all that one node or user needs: ca.crt, tls.crt, tls.key
+//! ```
+//!
+//! Each file is replaced atomically. `ca.crt` gains an authority before `ca.key` changes, and a holder's key changes
+//! before its certificate. So an interrupted command can be repeated, and a reader that sees a new key beside the old
+//! certificate keeps its earlier files.
+
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData,
+};
+use rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::certificate::{Certificate, Holder, NODE_MARK};
+use crate::files::{self, AUTHORITIES, CERTIFICATE, FileError, KEY};
+use crate::verify::server_name;
+
+/// The name of the authority's key in its directory.
+pub const AUTHORITY_KEY: &str = "ca.key";
+
+/// A certificate is valid this long before it is issued, for machines whose clocks lag.
+const BACKDATING: Duration = Duration::from_secs(3600);
+const PRIVATE: u32 = 0o600;
+const PUBLIC: u32 = 0o644;
+
+/// The time this many days from now.
+#[must_use]
+pub fn in_days(days: u32) -> SystemTime {
+    SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400)
+}
+
+/// An authority that can sign.
+pub struct Authority {
+    dir: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+    certificate: Certificate,
+    /// The contents of `ca.crt`.
+    trusted: Vec<u8>,
+}
+
+impl Authority {
+    /// Creates an authority in `dir`.
+    ///
+    /// # Errors
+    /// If the directory has one already, or cannot be written.
+    pub fn create(dir: &Path, expires: SystemTime) -> Result<Authority, FileError> {
+        if let Some(file) = [AUTHORITIES, AUTHORITY_KEY].map(|name| dir.join(name)).iter().find(|file| file.exists()) {
+            let next = "add to it with `calamus pki node` or `calamus pki user`, or choose another directory";
+            return Err(FileError::new(file, "there is an authority already", next));
+        }
+        create_dir(dir)?;
+        Authority::begin(dir, &[], expires)
+    }
+
+    /// Writes a new authority that is trusted beside `earlier` ones. The newest comes first in the file.
+    fn begin(dir: &Path, earlier: &[u8], expires: SystemTime) -> Result<Authority, FileError> {
+        let key = generate_key(dir)?;
+        let id: String = key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let mut params = named(&format!("Calamus authority {id}"), CertificateParams::default(), expires);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let certificate = params.self_signed(&key).map_err(|error| cannot_sign(dir, &error))?;
+        write(&dir.join(AUTHORITIES), &[certificate.pem().as_bytes(), earlier].concat(), PUBLIC)?;
+        write(&dir.join(AUTHORITY_KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
+        Authority::open(dir)
+    }
+
+    /// Opens the authority in `dir`.
+    ///
+    /// # Errors
+    /// If its files are unreadable, or do not belong together.
+    pub fn open(dir: &Path) -> Result<Authority, FileError> {
+        let (trusted_path, key_path) = (dir.join(AUTHORITIES), dir.join(AUTHORITY_KEY));
+        if !key_path.exists() {
+            let next = "name the directory that `calamus pki init` has made";
+            return Err(FileError::new(&key_path, "it does not exist", next));
+        }
+        let key = KeyPair::try_from(&files::key(&key_path, &files::read(&key_path)?)?)
+            .map_err(|error| FileError::new(&key_path, error, "convert it with `openssl pkcs8 -topk8 -nocrypt`"))?;
+        let has_key = |der: &CertificateDer<'_>| {
+            X509Certificate::from_der(der)
+                .is_ok_and(|(_, one)| *one.public_key().subject_public_key.data == *key.der_bytes())
+        };
+        let trusted = files::certificates(&trusted_path, &files::read(&trusted_path)?)?;
+        let (der, certificate) = trusted.iter().find(|(der, _)| has_key(der)).cloned().ok_or_else(|| {
+            let why = format!("it is not the key of an authority in {}", trusted_path.display());
+            FileError::new(&key_path, why, "restore both files from the same copy")
+        })?;
+        let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|error| cannot_sign(dir, &error))?;
+        let trusted = trusted.iter().flat_map(|(der, _)| pem(der).into_bytes()).collect();
+        Ok(Authority { dir: dir.to_owned(), issuer, certificate, trusted })
+    }
+
+    /// The authority's own certificate.
+    #[must_use]
+    pub fn certificate(&self) -> &Certificate {
+        &self.certificate
+    }
+
+    /// Writes a new key and certificate for a node, replacing earlier ones, and returns their directory. The name
+    /// [`NODE_MARK`] gives a certificate that all nodes can share.
+    ///
+    /// # Errors
+    /// If a host or the name is invalid, a user has that name, or a file cannot be written.
+    pub fn issue_node(&self, name: &str, hosts: &[String], expires: SystemTime) -> Result<PathBuf, FileError> {
+        let hosts: Result<Vec<String>, _> = hosts.iter().map(|host| check_host(host)).collect();
+        let hosts =
+            hosts.map_err(|why| FileError::new(&self.dir.join(name), why, "give a host name or an IP address"))?;
+        let params = CertificateParams::new(hosts).map_err(|error| cannot_sign(&self.dir, &error))?;
+        let mut params = named(name, params, expires);
+        params.distinguished_name.push(DnType::OrganizationalUnitName, NODE_MARK);
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        self.issue(name, true, params)
+    }
+
+    /// Writes a new key and certificate for a user, replacing earlier ones, and returns their directory.
+    ///
+    /// # Errors
+    /// If the name is invalid, a node has that name, or a file cannot be written.
+    pub fn issue_user(&self, name: &str, expires: SystemTime) -> Result<PathBuf, FileError> {
+        if name == NODE_MARK {
+            return Err(FileError::new(&self.dir.join(name), "that name marks nodes", "choose another name"));
+        }
+        self.issue(name, false, named(name, CertificateParams::default(), expires))
+    }
+
+    fn issue(&self, name: &str, is_node: bool, mut params: CertificateParams) -> Result<PathBuf, FileError> {
+        let dir = self.dir.join(name);
+        check_name(name).map_err(|why| FileError::new(&dir, why, "choose another name"))?;
+        if let Some(old) = read_holder(&dir).ok().filter(|old| old.holder.is_node() != is_node) {
+            return Err(FileError::new(&dir, format!("it belongs to {}", old.holder), "choose another name"));
+        }
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params.use_authority_key_identifier_extension = true;
+        let key = generate_key(&dir)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| cannot_sign(&dir, &error))?;
+        create_dir(&dir)?;
+        write(&dir.join(AUTHORITIES), &self.trusted, PUBLIC)?;
+        write(&dir.join(KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
+        write(&dir.join(CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)?;
+        Ok(dir)
+    }
+
+    /// Issues the certificate in the subdirectory `name` again, with a new key.
+    ///
+    /// # Errors
+    /// If there is no such certificate, or a file cannot be written.
+    pub fn renew(&self, name: &str, expires: SystemTime) -> Result<PathBuf, FileError> {
+        let dir = self.dir.join(name);
+        let old = read_holder(&dir)?;
+        match &old.holder {
+            Holder::Node(named) if named == name => self.issue_node(name, &old.hosts, expires),
+            Holder::AnyNode if name == NODE_MARK => self.issue_node(name, &old.hosts, expires),
+            Holder::User(named) if named == name => self.issue_user(name, expires),
+            other => Err(FileError::new(&dir, format!("it holds the certificate of {other}"), "give it that name")),
+        }
+    }
+
+    /// The subdirectories that hold a certificate, sorted by name.
+    ///
+    /// # Errors
+    /// If the directory is unreadable.
+    pub fn holders(&self) -> Result<Vec<String>, FileError> {
+        let entries = fs::read_dir(&self.dir).map_err(|error| FileError::new(&self.dir, error, "check its mode"))?;
+        let holders = entries.flatten().filter(|entry| entry.path().join(CERTIFICATE).exists());
+        let mut names: Vec<String> = holders.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Replaces this authority with a new one. Every `ca.crt` then trusts both; no holder's certificate changes.
+    ///
+    /// # Errors
+    /// If a file cannot be written.
+    pub fn rotate(self, expires: SystemTime) -> Result<Authority, FileError> {
+        let new = Authority::begin(&self.dir, &self.trusted, expires)?;
+        new.spread().map(|()| new)
+    }
+
+    /// Removes all other authorities from every `ca.crt`.
+    ///
+    /// # Errors
+    /// If a holder's certificate is still signed by one of them, or a file cannot be written.
+    pub fn retire_others(mut self) -> Result<Authority, FileError> {
+        for name in self.holders()? {
+            let dir = self.dir.join(name);
+            if Holder::Authority(read_holder(&dir)?.issuer) != self.certificate.holder {
+                let next = "run `calamus pki renew` and hand out the new files first, or remove that directory";
+                return Err(FileError::new(&dir.join(CERTIFICATE), "an older authority has signed it", next));
+            }
+        }
+        let path = self.dir.join(AUTHORITIES);
+        let trusted = files::certificates(&path, &self.trusted)?;
+        let current = trusted.iter().filter(|(_, parsed)| *parsed == self.certificate);
+        self.trusted = current.flat_map(|(der, _)| pem(der).into_bytes()).collect();
+        write(&path, &self.trusted, PUBLIC)?;
+        self.spread().map(|()| self)
+    }
+
+    fn spread(&self) -> Result<(), FileError> {
+        let copy = |name: &String| write(&self.dir.join(name).join(AUTHORITIES), &self.trusted, PUBLIC);
+        self.holders()?.iter().try_for_each(copy)
+    }
+}
+
+/// Checks that a holder's name can be a common name and the name of a directory.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn check_name(name: &str) -> Result<String, String> {
+    let is_usable = (1..=64).contains(&name.len())
+        && !name.starts_with('.')
+        && !name.contains(|c: char| c == '/' || c.is_control())
+        && ![AUTHORITIES, AUTHORITY_KEY].contains(&name);
+    let rule = "a name has 1 to 64 bytes, no `/` and no leading dot, and is not that of the authority's files";
+    if is_usable { Ok(name.to_owned()) } else { Err(rule.to_owned()) }
+}
+
+/// Returns the host name or IP address as a certificate holds it. A name may begin with `*.`.
+///
+/// # Errors
+/// If it is neither.
+pub fn check_host(host: &str) -> Result<String, String> {
+    let host = host.trim().trim_matches(['[', ']']);
+    match server_name(host.strip_prefix("*.").unwrap_or(host)) {
+        Some(_) if !host.contains('%') => Ok(host.to_owned()),
+        _ => Err(format!("{host:?} is not a host name or IP address without a port")),
+    }
+}
+
+fn read_holder(dir: &Path) -> Result<Certificate, FileError> {
+    let path = dir.join(CERTIFICATE);
+    Ok(files::certificates(&path, &files::read(&path)?)?.swap_remove(0).1)
+}
+
+fn named(name: &str, mut params: CertificateParams, expires: SystemTime) -> CertificateParams {
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before = (expires.min(SystemTime::now()) - BACKDATING).into();
+    params.not_after = expires.into();
+    params
+}
+
+fn pem(der: &CertificateDer<'_>) -> String {
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)
+}
+
+/// An ECDSA key on P-256, which every TLS library takes.
+fn generate_key(dir: &Path) -> Result<KeyPair, FileError> {
+    KeyPair::generate().map_err(|error| cannot_sign(dir, &error))
+}
+
+fn cannot_sign(dir: &Path, error: &rcgen::Error) -> FileError {
+    FileError::new(dir, format!("no certificate can be made: {error}"), "check the names and the authority's files")
+}
+
+fn cannot_write(path: &Path, error: &io::Error) -> FileError {
+    FileError::new(path, error, "check the permissions and the free space, and repeat the command")
+}
+
+fn create_dir(dir: &Path) -> Result<(), FileError> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| cannot_write(dir, &error))
+}
+
+/// Replaces a file atomically and durably. It never has a wider mode than `mode`.
+///
+/// # Errors
+/// If a step fails. The file then has its old or its new contents.
+pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
+    let replace = || {
+        let temporary = path.with_added_extension("new");
+        let _ = fs::remove_file(&temporary);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        fs::File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
+    };
+    replace().map_err(|error| cannot_write(path, &error))
+}
