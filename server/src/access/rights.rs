@@ -189,7 +189,7 @@ mod tests {
         let mut draw = || {
             let start = rng.random_range(0..9_u8);
             let end = rng.random_range(start + 1..=9);
-            let bound = |at: u8| if at % 9 == 0 { Vec::new() } else { vec![at] };
+            let bound = |at: u8| if at.is_multiple_of(9) { Vec::new() } else { vec![at] };
             (start..end, range::between(bound(start), bound(end)))
         };
         for _ in 0..2000 {

@@ -73,11 +73,13 @@ fn run(command: &str) -> Result<Vec<u8>, String> {
         sender.send(stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).map(|_| bytes)).ok()
     });
     let (began, output) = (Instant::now(), reader.ok().and_then(|_| output.recv_timeout(COMMAND_LIMIT).ok()));
-    while output.is_some() && began.elapsed() < COMMAND_LIMIT {
-        match child.try_wait().map_err(|error| error.to_string())? {
-            Some(status) if status.success() => return output.expect("checked").map_err(|error| error.to_string()),
-            Some(status) => return Err(format!("it ended with {status}")),
-            None => std::thread::sleep(Duration::from_millis(2)),
+    if let Some(output) = output {
+        while began.elapsed() < COMMAND_LIMIT {
+            match child.try_wait().map_err(|error| error.to_string())? {
+                Some(status) if status.success() => return output.map_err(|error| error.to_string()),
+                Some(status) => return Err(format!("it ended with {status}")),
+                None => std::thread::sleep(Duration::from_millis(2)),
+            }
         }
     }
     let _ = (child.kill(), child.wait());
