@@ -4,6 +4,9 @@
 //! the other voters whether they have lost the leader too. If a quorum has, each voter drops its lease and campaigns
 //! with a pre-vote, staggered by rank. A leader that refuses connections but keeps sending is not lost.
 //!
+//! A leader that lives but was deposed also falls silent. Its followers' leases would block the next election, so a
+//! follower asks a silent leader whether it has moved to a later term, and drops its lease if so.
+//!
 //! # Slow disks
 //!
 //! An election takes two syncs in sequence: the candidate saves its vote, then the voters save theirs. With a fixed
@@ -60,8 +63,13 @@ const ELECTION_PAUSE: Duration = Duration::from_millis(40);
 const NO_NODE: u64 = 0;
 
 /// Whether this node follows the leader of `vote`, cannot connect to it, and receives nothing from it while trying.
+/// The leader of `vote` itself says whether it was deposed.
 pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
-    if core.metrics().vote != *vote {
+    let metrics = core.metrics();
+    if vote.leader_id.voted_for == metrics.id {
+        return metrics.vote.leader_id.term > vote.leader_id.term;
+    }
+    if metrics.vote != *vote {
         return false;
     }
     let began = Instant::now();
@@ -115,7 +123,15 @@ async fn replace_leader(core: &Core) {
     }
     if vote.committed {
         let Some(address) = leader_address(core, &vote) else { return };
-        if !is_gone(core, &address, &vote).await || !quorum_lost(core, &vote, &voters).await {
+        if !is_gone(core, &address, &vote).await {
+            let silent = !core.leader_contact.seen_since(began) && matches!(now(core, &vote), VoteState::Same);
+            if silent && ask(&core.peers, RaftId(leader), &vote).await {
+                // The nodes of the later term campaign already.
+                drop_lease(core, vote).await;
+            }
+            return;
+        }
+        if !quorum_lost(core, &vote, &voters).await {
             return;
         }
         // The leader is still sending, so only the path to its listener is broken.
@@ -123,10 +139,7 @@ async fn replace_leader(core: &Core) {
             return;
         }
         tracing::info!(leader, "a quorum has lost the leader: electing at once");
-        // A transfer to no node drops this node's lease and has no other effect. openraft rejects it if the vote has
-        // changed, but such a vote carries no lease.
-        let drop_lease = TransferLeaderRequest::new(vote, NO_NODE, None);
-        if core.raft.handle_transfer_leader(drop_lease).await.is_err() {
+        if !drop_lease(core, vote).await {
             return;
         }
     } else {
@@ -139,6 +152,13 @@ async fn replace_leader(core: &Core) {
     let rank = ranks.iter().position(|id| *id == metrics.id).unwrap_or(0);
     tokio::time::sleep(STAGGER * u32::try_from(rank).unwrap_or(u32::MAX).min(8)).await;
     campaign(core, &vote).await;
+}
+
+/// Drops this node's lease for the leader of `vote`. Returns false if the core has stopped.
+async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
+    // A transfer to no node has no other effect. openraft rejects it if the vote has changed, but such a vote carries
+    // no lease.
+    core.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await.is_ok()
 }
 
 /// Campaigns until there is a leader or the attempts are used up.

@@ -1,10 +1,10 @@
-//! A node votes once per term, even across a power loss.
+//! A node votes once per term, even across a power loss, and a deposed leader does not block votes.
 
 use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 
-use super::cluster::{TestNode, retry};
+use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::support::CLUSTER;
 use crate::options::NodeConfig;
 use crate::types;
@@ -55,4 +55,28 @@ fn an_injected_vote_that_is_not_synced_is_found() {
     let fail_points = calamus_engine::replica::FailPoints::new("vote_not_synced");
     let config = NodeConfig { fail_points, ..NodeConfig::default() };
     assert!(votes_twice(&config), "the injected fault has no effect, so the test above proves nothing");
+}
+
+/// Two candidates can collide so that one wins and is deposed at once, while a third voter already follows it.
+#[test]
+fn followers_of_a_deposed_leader_vote_without_waiting_for_their_leases() {
+    // No lease ends while the test waits.
+    let config = NodeConfig { election_timeout: TIMEOUT * 2..TIMEOUT * 4, ..NodeConfig::default() };
+    let cluster = TestCluster::start_with(3, &config);
+    let (leader, candidate) = (&cluster.nodes[0], cluster.nodes[1].identity.raft_id);
+    let term = leader.leading().expect("the first node leads");
+    let request = wire::VoteRequest {
+        envelope: Some(types::envelope(CLUSTER, candidate, leader.identity.raft_id)),
+        vote: Some(wire::Vote { term: term.0 + 1, node_id: candidate.0, committed: false }),
+        last_log: Some(wire::LogId { term: term.0, index: 1_000 }),
+        leader_transfer: true,
+    };
+    let answer = leader.on(async {
+        let address = format!("http://{}", leader.identity.advertise);
+        RaftClient::connect(address).await.expect("it listens").vote(request).await.expect("it answers")
+    });
+    assert!(answer.into_inner().granted, "the leader is deposed");
+    retry("a later term has a leader", || cluster.nodes.iter().find(|node| node.leading() > Some(term)));
+    cluster.write("key", b"value");
+    cluster.close();
 }
