@@ -260,9 +260,9 @@ fn pem(der: &CertificateDer<'_>) -> String {
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)
 }
 
-/// An ECDSA key on P-256, which every TLS library takes.
+/// An ECDSA key on P-256, which every TLS library takes. P-384, the default of rcgen, slows handshakes and so failovers.
 fn generate_key(dir: &Path) -> Result<KeyPair, FileError> {
-    KeyPair::generate().map_err(|error| cannot_sign(dir, &error))
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| cannot_sign(dir, &error))
 }
 
 fn cannot_sign(dir: &Path, error: &rcgen::Error) -> FileError {
@@ -292,4 +292,15 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
         fs::File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
     };
     replace().map_err(|error| cannot_write(path, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_on_the_curve_with_fast_handshakes() {
+        let key = generate_key(Path::new("certs")).expect("a key");
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
 }
