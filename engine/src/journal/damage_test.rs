@@ -287,7 +287,9 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
 #[test]
 fn forged_blocks_after_the_end_change_nothing() {
     for kind in [GroupKind::Append, GroupKind::Cut, GroupKind::Attest] {
-        for (epoch, number) in [(u64::MAX, u64::MAX), (1, u64::MAX), (u64::MAX, 3), (1, 3)] {
+        // Around the farthest block whose epoch and number opening adopts.
+        let borders = ((1 << 40) - 2..(1 << 40) + 3).flat_map(|far| [(far, 3), (1, far)]);
+        for (epoch, number) in [(u64::MAX, u64::MAX), (1, u64::MAX), (u64::MAX, 3), (1, 3)].into_iter().chain(borders) {
             let disk = SimDisk::new(1);
             let journal = create(&disk);
             append(&journal, &[&[100, 200]]);
@@ -313,6 +315,8 @@ fn forged_blocks_after_the_end_change_nothing() {
             file.write_at(&[std::io::IoSlice::new(&forged.encode())], end).expect("write");
             let disk = disk.crash(CrashChoice::KeepAll);
             for frames in 2..5 {
+                // A second opening writes its truncation block at the same position.
+                drop(open(&disk));
                 let (journal, scan) = open(&disk);
                 assert_eq!((scan.damage, scan.frames), (None, frames), "{forged:?}");
                 append(&journal, &[&[7]]);

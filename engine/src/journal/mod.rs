@@ -103,8 +103,8 @@
 //! payloads of live frames, but the payload of a truncated frame may end up where a block is expected. The walk does
 //! not accept such a forgery: a group needs headers that continue the chain, and a truncation needs half of the
 //! previous chain value, which no client knows. A forgery cannot exhaust epochs or numbers either, because blocks that
-//! are too far ahead are ignored. It can be a false witness if it lies after the end, or in a torn group whose own
-//! block is missing.
+//! are too far ahead are ignored. It can make them jump, so a truncation block may be any distance ahead. It can be a
+//! false witness if it lies after the end, or in a torn group whose own block is missing.
 
 pub mod format;
 mod handle;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::journal::format::{
@@ -84,10 +84,14 @@ impl Journal {
     /// are rejected until [`Self::cut_after`] discards the rest.
     ///
     /// # Errors
-    /// I/O errors, or a bad header in the first segment.
+    /// I/O errors, a bad header in the first segment, or an epoch or group number that no journal reaches.
     pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: JournalOptions) -> Result<(Self, Scan), StorageError> {
         let mut walker = Walker::new(disk.clone(), directory)?;
         let (scan, index) = scan(&mut walker)?;
+        // Later blocks must stay far below the numbers that a walk rejects.
+        if walker.ending().epoch.max(walker.ending().number) > NEVER_REACHED / 3 {
+            return Err(walker.damage_here("a block has an impossible epoch or number".to_owned()).error());
+        }
         let (geometry, (segment, offset)) = (walker.geometry, walker.tail);
         let end = TruncationPoint { segment, offset, last: scan.last };
         let mut writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;

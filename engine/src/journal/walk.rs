@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
 use crate::journal::format::{
@@ -247,7 +247,8 @@ impl Walker {
         block.kind == GroupKind::Cut
             && block.epoch > self.epoch
             && block.number > self.number
-            && block.is_near(self.epoch, self.number)
+            // Not `is_near`: opening writes this block one beyond the farthest near block, which may be a forgery.
+            && block.epoch.max(block.number) < NEVER_REACHED
             && block.first_index == last.next_index()
             && block.chain_low == chain_low(last.chain)
     }

@@ -7,7 +7,7 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_disk::ids::{JournalPosition, LogIndex};
+use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{Disk, OpenMode, SimDisk};
 
 use crate::journal::format::{
@@ -147,9 +147,10 @@ fn a_truncation_needs_a_higher_epoch_and_number() {
     let found = |number, epoch, index| found_after(number, epoch, index, 0);
     assert_eq!(found(9, 4, 2), (3, false));
     assert_eq!(found_after(9, 4, 2, 1), (2, false), "after another frame");
-    assert_eq!(found(9, 3 + (1 << 40), 2), (3, false), "as far ahead as can be");
-    assert_eq!(found(9, 4 + (1 << 40), 2), (2, false), "further");
-    assert_eq!(found(9 + (1 << 40), 4, 2), (2, false), "the number, too");
+    assert_eq!(found(9, 4 + (1 << 40), 2), (3, false), "beyond the farthest block that opening adopts");
+    assert_eq!(found(9 + (1 << 40), 4, 2), (3, false), "the number, too");
+    assert_eq!(found(9, NEVER_REACHED, 2), (2, false), "an impossible epoch");
+    assert_eq!(found(NEVER_REACHED, 4, 2), (2, false), "an impossible number");
     assert_eq!(found(20, 9, 2), (3, false), "numbers may be left out");
     assert_eq!(found(9, 3, 2), (2, false), "the same epoch");
     assert_eq!(found(8, 4, 2), (2, false), "the same number");
