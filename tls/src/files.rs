@@ -81,7 +81,7 @@ impl FileError {
 /// Reads a file of at most 1 MiB.
 ///
 /// # Errors
-/// If it is unreadable or longer.
+/// Fails if the file cannot be read, or is larger than 1 MiB.
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));
@@ -136,7 +136,7 @@ fn not_found(path: &Path, bytes: &[u8], wanted: &str, tool: &str) -> FileError {
 /// Parses the certificates in the contents of `path`. Returns at least one.
 ///
 /// # Errors
-/// If there is none, or one is malformed.
+/// Fails if the file holds no PEM certificate, or if any of its certificates is malformed.
 pub fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<(CertificateDer<'static>, Certificate)>, FileError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem_text(bytes).as_bytes()).collect();
     let found = found.ok().filter(|found| !found.is_empty());
@@ -148,7 +148,7 @@ pub fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<(CertificateDer<'st
 /// Parses the private key in the contents of `path`.
 ///
 /// # Errors
-/// If there is none, or it is encrypted.
+/// Fails if the file holds no PEM private key, or if the key is encrypted with a passphrase.
 pub fn key(path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, FileError> {
     let text = pem_text(bytes);
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {

@@ -168,7 +168,7 @@ impl Material {
     /// Checks that the certificate fits the node `name`, and the `host` at which clients reach it.
     ///
     /// # Errors
-    /// If it is another node's, or is not valid for the host.
+    /// Fails if the certificate names another node, or is not valid for the host.
     pub fn check_fits(&self, name: Option<&str>, host: Option<&str>) -> Result<(), FileError> {
         let (Some(own), Some(path)) = (&self.own, self.files.certificate()) else { return Ok(()) };
         let certificate = &own.chain[0];

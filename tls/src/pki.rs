@@ -220,7 +220,7 @@ impl Authority {
 /// Checks that a holder's name can be a common name and the name of a directory.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails with the rule for names if the name breaks it.
 pub fn check_name(name: &str) -> Result<String, String> {
     let is_usable = (1..=64).contains(&name.len())
         && !name.starts_with('.')
@@ -233,7 +233,7 @@ pub fn check_name(name: &str) -> Result<String, String> {
 /// Returns the host name or IP address as a certificate holds it. A name may begin with `*.`.
 ///
 /// # Errors
-/// If it is neither.
+/// Fails if the text is neither a host name nor an IP address.
 pub fn check_host(host: &str) -> Result<String, String> {
     let host = host.trim().trim_matches(['[', ']']);
     match server_name(host.strip_prefix("*.").unwrap_or(host)) {
