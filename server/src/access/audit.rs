@@ -118,11 +118,13 @@ impl Audit {
         let line = Line { time, event, lost_before: Some(lost).filter(|lost| *lost > 0) };
         let line = serde_json::to_string(&line).expect("strings and numbers are always JSON");
         match &self.sink {
-            Sink::File(jobs) if jobs.try_send(Job::Line(line.clone() + "\n")).is_err() => {
-                self.lost.fetch_add(lost + 1, Ordering::Relaxed);
+            Sink::File(jobs) => {
+                if jobs.try_send(Job::Line(line + "\n")).is_err() {
+                    self.lost.fetch_add(lost + 1, Ordering::Relaxed);
+                }
             }
             Sink::Log => tracing::info!(target: "audit", "{line}"),
-            _ => {}
+            Sink::Off => {}
         }
     }
 

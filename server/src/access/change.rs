@@ -11,7 +11,7 @@ use super::password::Verifier;
 use super::policy::{ADMIN, Policy, Stored, StoredUser};
 use super::rights::{Area, quote};
 
-const MAX_NAME_BYTES: usize = 128;
+pub(super) const MAX_NAME_BYTES: usize = 128;
 const MAX_GRANTS: usize = 1000;
 /// Every node parses the whole policy after each change.
 const MAX_POLICY_BYTES: usize = 2 << 20;

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Access;
+use super::change::MAX_NAME_BYTES;
 use super::password::{Claims, PASSWORD_BYTES, Verifier};
 use super::policy::Policy;
 use super::throttle::Throttle;
@@ -26,8 +27,7 @@ const WAITING: usize = 256;
 const WAITING_BY_ADDRESS: usize = 16;
 /// The most checked tokens that are remembered. A check costs as much as a put.
 const KNOWN_TOKENS: usize = 20_000;
-/// No user has a longer name, and so no token is longer than this.
-const MAX_NAME_BYTES: usize = 128;
+/// A token is a signature, an expiry and a user's name, in hex.
 const MAX_TOKEN_BYTES: usize = 2 * (72 + MAX_NAME_BYTES);
 
 /// A token whose signature is right. It holds while its user has this key.
