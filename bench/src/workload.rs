@@ -132,7 +132,8 @@ impl Workload {
     pub async fn run<T: Target>(&self, target: &Arc<T>, length: Duration, seed: u64) -> anyhow::Result<WorkloadResult> {
         // A rival can take a second to answer many puts. A window that opens before its first answers would understate it.
         let puts_each = if let Operation::PutMany(count) = self.operation { count } else { 1 };
-        let shortest = Duration::from_millis(if self.clients as u64 * puts_each >= 500 { 2000 } else { 200 });
+        let is_heavy = self.clients as u64 * puts_each >= 500;
+        let shortest = if is_heavy { Duration::from_secs(2) } else { Duration::from_millis(200).min(length / 2) };
         let warm_up = (length / 5).clamp(shortest, Duration::from_secs(2));
         let begin = Instant::now() + warm_up;
         let end = begin + length;

@@ -59,8 +59,11 @@ pub struct ClusterArgs {
     /// Seconds per workload in each round.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
+    /// Milliseconds instead of --seconds. Many short rounds resolve a small difference on a machine whose speed drifts.
+    #[arg(long, conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(10..1000))]
+    millis: Option<u64>,
     /// Number of rounds per workload and system.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rounds: u32,
     /// Run only workloads whose name contains this text. Can be repeated.
     #[arg(long, default_value = "")]
@@ -124,12 +127,12 @@ async fn measure(subjects: &[Subject], row: ClusterRow, args: &ClusterArgs) -> a
             turns.push((subject, Line::new(UNWATCHED, ClusterRow { watchers: 0, ..row })));
         }
     }
-    let count = turns.len();
+    let (count, length) = (turns.len(), args.millis.map_or(Duration::from_secs(args.seconds), Duration::from_millis));
     for round in 0..args.rounds as usize {
         // Rotate which system runs first, so that leftover background work affects all equally.
         for turn in 0..count {
             let (subject, line) = &mut turns[(round + turn) % count];
-            subject.measure(line, Duration::from_secs(args.seconds), round as u64 + 1).await?;
+            subject.measure(line, length, round as u64 + 1).await?;
         }
     }
     Ok(turns.into_iter().map(|(_, line)| line).collect())

@@ -45,7 +45,8 @@ impl Summary {
         }
         self.ratios.push(format!(
             "{name:<25} {against:<9} op/s x {rate:.2}   p50 x {p50:.2}   p99 x {p99:.2}   \
-             median round x {median:.2} of {rounds:.2?}"
+             median round x {median:.3} of {}",
+            spread(rounds)
         ));
         let mark = match (ours.row.goal, against) {
             (Some(Goal::Rate(bound)), ETCD) => Mark::at_least(format!("{name}, op/s against the rival"), rate, bound),
@@ -73,6 +74,17 @@ impl Summary {
         }
         print_marks(self.json, &self.marks);
     }
+}
+
+/// The ratios of a few rounds. For many, the range that holds their true median with a confidence of 95 %.
+fn spread(mut rounds: Vec<f64>) -> String {
+    let count = rounds.len();
+    if count <= 30 {
+        return format!("{rounds:.2?}");
+    }
+    rounds.sort_by(f64::total_cmp);
+    let ranks = (count as f64).sqrt().ceil() as usize;
+    format!("{count} (95 %: {:.3} to {:.3})", rounds[count / 2 - ranks], rounds[count / 2 + ranks])
 }
 
 #[cfg(test)]
@@ -115,6 +127,7 @@ mod tests {
         let mut summary = Summary::new(false);
         summary.row(&[line(CALAMUS, ROWS[0], &[10, 30, 80], 0), line("baseline", ROWS[0], &[10, 10, 40], 0)]);
         let text = &summary.ratios[0];
-        assert!(text.contains("op/s x 2.00") && text.ends_with("x 2.00 of [1.00, 3.00, 2.00]"), "{text}");
+        assert!(text.contains("op/s x 2.00") && text.ends_with("x 2.000 of [1.00, 3.00, 2.00]"), "{text}");
+        assert_eq!(spread((0..100).rev().map(f64::from).collect()), "100 (95 %: 40.000 to 60.000)");
     }
 }

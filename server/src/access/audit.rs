@@ -63,7 +63,8 @@ enum Sink {
 }
 
 enum Job {
-    Line(String),
+    /// A line, and the number of lost lines that it reports.
+    Line(String, u64),
     Flush(SyncSender<()>),
 }
 
@@ -119,7 +120,7 @@ impl Audit {
         let line = serde_json::to_string(&line).expect("strings and numbers are always JSON");
         match &self.sink {
             Sink::File(jobs) => {
-                if jobs.try_send(Job::Line(line + "\n")).is_err() {
+                if jobs.try_send(Job::Line(line + "\n", lost)).is_err() {
                     self.lost.fetch_add(lost + 1, Ordering::Relaxed);
                 }
             }
@@ -163,9 +164,9 @@ impl Rotating {
         for job in jobs {
             match job {
                 Job::Flush(done) => drop((self.file.sync_data(), done.send(()))),
-                Job::Line(line) => {
+                Job::Line(line, reported) => {
                     let failure = self.append(line.as_bytes()).err();
-                    lost.fetch_add(failure.is_some().into(), Ordering::Relaxed);
+                    lost.fetch_add(if failure.is_some() { reported + 1 } else { 0 }, Ordering::Relaxed);
                     if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
                         tracing::error!(file = %self.path.display(), %error, "audit lines are being lost");
                     }
@@ -196,6 +197,15 @@ impl Rotating {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_that_cannot_be_written_passes_its_count_of_lost_lines_on() {
+        let ((sender, jobs), lost) = (mpsc::sync_channel(1), AtomicU64::new(0));
+        sender.send(Job::Line("{}\n".to_owned(), 4)).unwrap();
+        drop(sender);
+        Rotating::open(Path::new("/dev/full"), u64::MAX).unwrap().run(&jobs, &lost);
+        assert_eq!(lost.into_inner(), 5);
+    }
 
     #[test]
     fn rotation_keeps_the_newest_lines_in_order() {
