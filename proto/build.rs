@@ -5,12 +5,13 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "calamus/v1/kv.proto",
     "calamus/v1/watch.proto",
     "calamus/v1/cluster.proto",
     "calamus/v1/backup.proto",
     "calamus/v1/auth.proto",
+    "calamus/v1/monitor.proto",
     "calamus/raft/v1/raft.proto",
 ];
 
@@ -22,6 +23,7 @@ const SECRETS: [&str; 3] = [".calamus.v1.SignInRequest", ".calamus.v1.SignInResp
 /// streamed response must be named `<Call>Response`.
 const ADDED_CALLS: &[(&str, &str, &str)] = &[
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
+    ("calamus.v1.rs", "DescribeTrees", "super::DescribeTreesRequest"),
     ("calamus.v1.rs", "TxnStream", "tonic::Streaming<super::TxnStreamRequest>"),
     ("calamus.v1.rs", "WatchBatches", "super::WatchBatchesRequest"),
 ];

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{
-    self, Consistency, Entry, GetRequest, GetResponse, ListTreesRequest, ListTreesResponse, Range, SeenTxn, TxnRequest,
-    operation_result,
+    self, Consistency, DescribeTreesRequest, DescribeTreesResponse, Entry, GetRequest, GetResponse, ListTreesRequest,
+    ListTreesResponse, Range, SeenTxn, TxnRequest, operation_result,
 };
 
 use crate::calls::rpc;
@@ -110,6 +110,13 @@ impl Client {
         let ReadAs { consistency, at_least } = read.into();
         let request = ListTreesRequest { consistency: consistency.into(), include_system, at_least: Some(at_least) };
         self.read(rpc!(kv.list_trees, request)).await
+    }
+
+    /// As [`Self::trees`], with bytes and depths. A node of version 0.1.0 answers UNIMPLEMENTED.
+    pub async fn describe_trees(&self, read: ReadAs, include_system: bool) -> Result<DescribeTreesResponse, ReadError> {
+        let ReadAs { consistency, at_least } = read;
+        let list = Some(ListTreesRequest { consistency: consistency.into(), include_system, at_least: Some(at_least) });
+        self.read(rpc!(kv.describe_trees, DescribeTreesRequest { list })).await
     }
 }
 

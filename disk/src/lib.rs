@@ -11,6 +11,7 @@
 //! | `sim` (a default feature) | disks that simulate crashes, inject faults or count writes |
 //! | [`ids`], [`error`], [`le`] | typed identifiers, the storage error, little-endian integers |
 //! | [`WriteBehind`], [`RateLimiter`] | background and rate-limited I/O |
+//! | [`histogram`] | counts times and sizes, for the metrics of all layers |
 //! | [`FailPoints`] | deliberate bugs that the tests must catch |
 //!
 //! # What a disk must guarantee
@@ -29,6 +30,7 @@
 pub mod error;
 mod fail_points;
 mod file_system;
+pub mod histogram;
 pub mod ids;
 pub mod le;
 mod map_fault;

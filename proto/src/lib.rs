@@ -11,7 +11,7 @@
 
 mod codec;
 
-/// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster`, `Backup` and `Auth`.
+/// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster`, `Backup`, `Auth` and `Monitor`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");

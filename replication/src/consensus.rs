@@ -147,6 +147,11 @@ pub trait Consensus: Send + Sync + 'static {
 
     /// The last known space level of the best quorum that includes this node. Does not access the disk.
     fn quorum_space(&self) -> QuorumSpace;
+
+    /// How long a recent entry took to become durable on this node, if it has. Only for the log of slow writes.
+    fn sync_time(&self, _log_id: LogId) -> Option<std::time::Duration> {
+        None
+    }
 }
 
 /// The space level of a quorum, and the node that determines it.

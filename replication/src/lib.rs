@@ -11,6 +11,7 @@
 //! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
 //! | [`leader`] | transaction execution: merger, guards and operations, sessions; independent of openraft |
 //! | [`types`] | openraft's type configuration, and conversions to engine and wire types |
+//! | [`timings`] | where the time of a write goes, for metrics and the log |
 //! | [`error`] | errors for clients and operators |
 //! | [`consensus`] | the trait through which the merger and reads use Raft |
 //!
@@ -40,6 +41,7 @@ pub mod node;
 mod openraft_gaps;
 pub mod options;
 pub mod raft;
+pub mod timings;
 pub mod types;
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use calamus_replication::cluster::seeding::SeedFrom;
 use calamus_replication::cluster::seeding::archive::SeedArchive;
 use tracing::{info, warn};
 
-use crate::backup::targets::{PlaceUrl, Targets};
+use crate::backup::targets::{CurrentTargets, PlaceUrl, Targets};
 use crate::config::node_name;
 use crate::failure::Failure;
 use crate::startup::small_file;
@@ -86,13 +86,17 @@ impl FromStr for PreferredSource {
 pub struct SeedPreference {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    targets: Targets,
+    targets: CurrentTargets,
 }
 
 impl SeedPreference {
     /// The preference of the node in `dir`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, dir: &Path, targets: Targets) -> Self {
+        Self::following(disk, dir, targets.fixed())
+    }
+
+    pub(crate) fn following(disk: Arc<dyn Disk>, dir: &Path, targets: CurrentTargets) -> Self {
         Self { disk, dir: dir.to_owned(), targets }
     }
 
@@ -132,8 +136,8 @@ impl SeedPreference {
             PreferredSource::Leader => SeedFrom::Leader,
             PreferredSource::Node(name) => SeedFrom::Node(name.clone()),
             PreferredSource::Target(name) => {
-                let place = self.targets.place(name).map_err(|error| error.to_string())?;
-                self.archive(node, source, place)?
+                let place = self.targets.borrow().place(name).cloned().map_err(|error| error.to_string())?;
+                self.archive(node, source, &place)?
             }
             PreferredSource::Place(place) => self.archive(node, source, place)?,
         };

@@ -2,7 +2,7 @@
 //!
 //! Start:
 //! 1. Tie the process to its parent and read the configuration and the certificates.
-//! 2. Open the directory and bind the socket ([`crate::startup`]).
+//! 2. Serve `--metrics-listen`, open the directory and bind the socket ([`crate::startup`]).
 //! 3. Start the consensus and the gRPC server.
 //! 4. On the first start, bootstrap or join a cluster.
 //! 5. Announce a changed address ([`crate::peer::address`]) while waiting to become ready.
@@ -26,21 +26,24 @@ use calamus_proto::v1::{Aim, TransferRequest};
 use calamus_replication::leader::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
 use calamus_tls::Dialer;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tracing::{error, info, warn};
 
 use crate::access::{Access, Audit, certificates};
 use crate::backup::runs::Runs;
-use crate::backup::targets::Targets;
 use crate::backup::{hold, schedule};
 use crate::config::faults::{self, FaultGate};
-use crate::config::file::Settings;
+use crate::config::file::ConfigFile;
 use crate::config::{NodeConfig, ServeConfig};
 use crate::failure::Failure;
+use crate::monitor::Monitor;
 use crate::peer::{self, address, clock};
 use crate::process::signals::ShutdownSignals;
 use crate::process::{output, parent, restart};
+use crate::reload;
 use crate::seeding::SeedPreference;
 use crate::services::admission::Admission;
 use crate::services::connections::{self, Connections};
@@ -50,6 +53,7 @@ use crate::services::shortcut::Shortcut;
 use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
 use crate::startup::{self, Opened, cluster_file, join, small_file};
+use crate::web::{Front, listener};
 
 /// The file in the node's directory that holds the process id while the node runs.
 pub const PID_FILE: &str = "pid";
@@ -112,12 +116,14 @@ async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
 async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownSignals) -> Result<(), Failure> {
     let began = Instant::now();
     let files = connections::raise_limit();
-    let settings = Settings::read(config.config.as_deref())?;
+    let file = config.file.clone().map_or_else(|| ConfigFile::read(config.config.as_deref()), Ok)?;
+    file.check_keys()?;
     let tls = certificates::load(config)?;
     let dialer = certificates::dialer(tls.as_ref(), config);
     peer::act_as(dialer.clone().into());
     let audit = Audit::open(&config.security, tls.is_some())?;
     let disk = faults::from_environment(gate)?;
+    let probes = listener::start(config.monitoring.metrics_listen.as_ref()).await?;
     let opened = tokio::select! {
         opened = Box::pin(startup::open_with(config, disk)) => opened?,
         _ = signals.next() => return Ok(()),
@@ -130,35 +136,27 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let identity = engine.identity();
     small_file::write(&*disk, &config.dir, PID_FILE, format!("{}\n", std::process::id()).as_bytes())
         .map_err(|error| Failure::new("cannot write the file `pid`", error, "check the disk of --dir"))?;
-    let (targets, runs) = (Targets::new(&settings.backup), Runs::default());
-    let holds = hold::begin(&engine, &targets, u64::from(config.seed_hold_mib) << 20);
+    let ((set_targets, targets), runs) = (watch::channel(file.targets()), Runs::default());
+    let hold_bytes = u64::from(config.seed_hold_mib) << 20;
+    let holds = hold::begin(&engine, &targets.borrow(), hold_bytes);
     let node = start_node(engine, config, dialer).await?;
     let beyond_loopback = listening.socket.local_addr().is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
     let access = Access::new(&node, tls, audit, &config.security, beyond_loopback);
     if access.status().exposed {
         warn!("{EXPOSED}");
     }
-    let wishes = SeedPreference::new(disk.clone(), &config.dir, targets.clone());
+    let wishes = SeedPreference::following(disk.clone(), &config.dir, targets.clone());
     wishes.at_start(&node, config.seed_from.as_ref())?;
-    let (routes, health) = services::routes_with(&node, &access, targets.clone(), runs.clone(), wishes)
+    let (connections, reloads) = (Connections::new(files), signals.reload.clone());
+    let counted = connections.clone();
+    let monitor = Monitor::new(&node, &access, targets.clone(), runs.clone(), move || counted.count());
+    reload::apply_at_start(&monitor, config);
+    let (routes, health) = services::routes_with(&monitor, wishes)
         .await
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
+    probes.get_or_init(|| monitor.clone());
     let (stop, stopped) = oneshot::channel();
-    let (connections, limits) = (Connections::new(files), Limits::new(config.security.limits));
-    let sockets = connections.clone().accept(listener(listening.socket)?);
-    let incoming = Handshakes::new(access.clone(), limits.clone()).run(sockets);
-    let services = Admission::new(identity.cluster_id, access.clone(), limits, Shortcut::new(&node, routes));
-    let server = tokio::spawn(
-        Server::builder()
-            .tcp_nodelay(true)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES)
-            // Detects clients that vanish without closing their connection, and frees their resources.
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .serve_with_incoming_shutdown(services, incoming, async { stopped.await.unwrap_or(()) }),
-    );
+    let server = start_server(listening.socket, &connections, &monitor, routes, config, stopped)?;
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
 
@@ -169,9 +167,11 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     };
     let result = tokio::select! {
         failed = Box::pin(member.run(first_start)) => failed,
-        never = schedule::keep(&node, &settings.backup, &targets, &runs) => match never {},
+        never = Box::pin(schedule::keep_current(&node, &config.dir, targets.clone(), &runs)) => match never {},
+        never = reload::on_signal(&reloads, config, &monitor, set_targets) => match never {},
+        never = monitor.keep_current() => match never {},
         never = lead_only_while_reachable(&node, &connections) => match never {},
-        never = hold::keep(holds) => match never {},
+        never = hold::keep(holds, node.engine(), targets.clone(), hold_bytes) => match never {},
         never = clock::follow_majority(&node) => match never {},
         failure = access.keep_current() => Err(failure),
         never = certificates::keep_current(access.tls(), node.engine(), cut_distrusted) => match never {},
@@ -227,9 +227,34 @@ async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> In
     }
 }
 
-fn listener(socket: std::net::TcpListener) -> Result<tokio::net::TcpListener, Failure> {
-    let taken = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
-    taken.map_err(|error| Failure::resource_limit("cannot use the socket", error))
+/// Serves the node's port until `stopped` completes.
+fn start_server(
+    socket: std::net::TcpListener,
+    connections: &Arc<Connections>,
+    monitor: &Arc<Monitor>,
+    routes: Routes,
+    config: &ServeConfig,
+    stopped: oneshot::Receiver<()>,
+) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, Failure> {
+    let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
+    let socket = socket.map_err(|error| Failure::resource_limit("cannot use the socket", error))?;
+    let limits = Limits::new(config.security.limits);
+    let incoming = Handshakes::new(monitor.access.clone(), limits.clone()).run(connections.clone().accept(socket));
+    let grpc = Admission::new(monitor, limits, Shortcut::new(&monitor.node, routes));
+    Ok(tokio::spawn(
+        Server::builder()
+            .accept_http1(true)
+            .tcp_nodelay(true)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES)
+            // Detects clients that vanish without closing their connection, and frees their resources.
+            .http2_keepalive_interval(Some(KEEPALIVE))
+            .http2_keepalive_timeout(Some(KEEPALIVE))
+            .serve_with_incoming_shutdown(Front { monitor: monitor.clone(), grpc }, incoming, async {
+                stopped.await.unwrap_or(())
+            }),
+    ))
 }
 
 /// Makes the local node a ready member of its cluster, and then monitors it.
@@ -300,7 +325,9 @@ impl LocalMember<'_> {
             never = self.health.monitor(self.node, self.config.election_timeout().end) => match never {},
         };
         error!(why, "the consensus has stopped; this node serves only local reads until it can restart");
-        self.health.set(false).await;
+        self.health
+            .report(Some("the consensus has stopped on this node; it restarts itself once its disk works"))
+            .await;
         let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
         Err(restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref()).await)
     }
@@ -315,7 +342,7 @@ async fn shut_down(
 ) -> Result<(), Failure> {
     // A backup must save its progress before the journal that it reads is closed.
     let _ = tokio::task::spawn_blocking(move || runs.end(BACKUP_LIMIT)).await;
-    health.set(false).await;
+    health.report(Some("this node is shutting down")).await;
     tokio::select! {
         stopped = node.shutdown(hand_over) => {
             stopped.map_err(|error| Failure::new("the node did not shut down cleanly", error, "it is safe to restart"))

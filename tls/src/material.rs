@@ -266,7 +266,7 @@ fn server_config(roots: &RootCertStore, key: &Arc<CertifiedKey>) -> Arc<ServerCo
         .expect("ring has both versions")
         .with_client_cert_verifier(Arc::new(KeyCheck { authorities: roots.subjects() }))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
-    config.alpn_protocols = vec![HTTP2.to_vec()];
+    config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Arc::new(config)

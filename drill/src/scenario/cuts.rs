@@ -156,6 +156,7 @@ impl fmt::Display for Cut {
 }
 
 async fn heal(stage: &mut Stage, since: u64) -> Result<()> {
+    stage.hold().await;
     stage.repair("all nodes reach each other again");
     stage.cluster.heal().await?;
     stage.wait_for_recovery(since).await

@@ -51,6 +51,7 @@ async fn break_leader(stage: &mut Stage, fault: DiskFault, what: String) -> Resu
 }
 
 async fn repair(stage: &mut Stage, node: usize, since: u64) -> Result<()> {
+    stage.hold().await;
     stage.repair(format!("the disk of {} works again", stage.cluster.name(node)));
     stage.cluster.nodes()[node].set_disk(DiskFault::default())?;
     stage.wait_for_recovery(since).await

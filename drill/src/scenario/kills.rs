@@ -20,6 +20,7 @@ async fn kill_one(stage: &mut Stage, node: usize, what: &str) -> Result<()> {
     let since = stage.fault(format!("kill -9 {}, {what}", stage.cluster.name(node)));
     stage.cluster.kill(node);
     stage.wait_for_write(since).await?;
+    stage.hold().await;
     stage.restart(node)?;
     stage.wait_for_recovery(since).await
 }
@@ -28,6 +29,7 @@ async fn kill_one(stage: &mut Stage, node: usize, what: &str) -> Result<()> {
 pub(super) async fn all(stage: &mut Stage) -> Result<()> {
     let since = stage.fault("kill -9 of all nodes");
     stage.cluster.kill_all().await?;
+    stage.hold().await;
     stage.repair("all nodes restart");
     for node in 0..stage.cluster.nodes().len() {
         stage.cluster.restart(node)?;
@@ -43,6 +45,7 @@ pub(super) async fn freeze_leader(stage: &mut Stage) -> Result<()> {
     let resumed = stage.wait_for_write(since).await;
     if resumed.is_ok() {
         stage.for_a_while(OUTAGE).await;
+        stage.hold().await;
     }
     stage.repair(format!("{} resumes", stage.cluster.name(leader)));
     stage.cluster.nodes()[leader].thaw()?;

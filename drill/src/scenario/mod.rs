@@ -22,6 +22,7 @@ mod cuts;
 mod disks;
 mod kills;
 mod list;
+mod monitoring;
 mod run;
 mod running;
 mod secure;
@@ -32,7 +33,8 @@ mod watch;
 use std::time::Duration;
 
 pub use list::{Scenario, all, find, standard};
-pub use run::{Settings, run, run_prepared};
+pub use monitoring::Monitoring;
+pub use run::{Settings, run, run_monitored, run_prepared};
 pub use running::{RunningCluster, run_running, run_running_as};
 pub use stage::Stage;
 

@@ -17,7 +17,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::watch::RolePoller;
-use super::{QUIET, Scenario, Stage, check};
+use super::{Monitoring, QUIET, Scenario, Stage, check};
 use crate::load::{self, Histories, LISTS, Lists, Load, LoadOptions, decode_lists};
 use crate::timeline::{Gap, Timeline};
 use crate::verdict::{Judgement, Run, Verdict};
@@ -63,6 +63,20 @@ pub async fn run_prepared(
     prepare: fn(&mut Cluster) -> Result<()>,
     begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
 ) -> Result<Run> {
+    run_monitored(scenario, settings, prepare, &Monitoring::default(), begun).await
+}
+
+/// As [`run_prepared`], so that a monitoring system can follow.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_monitored(
+    scenario: &Scenario,
+    settings: Settings,
+    prepare: fn(&mut Cluster) -> Result<()>,
+    monitoring: &Monitoring,
+    begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> Result<Run> {
     let started = Instant::now();
     let topology = scenario.topology;
     let mut plan = Plan { proxied: topology.proxied, nodes: topology.nodes, ..settings.plan.clone() };
@@ -89,10 +103,15 @@ pub async fn run_prepared(
         redundancy_us: Vec::new(),
         findings: Vec::new(),
         notes: Vec::new(),
+        monitoring: monitoring.clone(),
     };
+    monitoring.publish(&stage.cluster.members())?;
     stage.watch_nodes();
     let watching = stage.poller.run(Arc::clone(&timeline));
     rounds(&mut stage, scenario, settings.rounds).await;
+    monitoring.publish(&[])?;
+    // The nodes must not stop before the monitoring has let go of them.
+    stage.hold().await;
     let (histories, errors) = load.stop().await;
     stage.findings.extend(errors.iter().map(ToString::to_string));
     watching.abort();
@@ -101,6 +120,7 @@ pub async fn run_prepared(
 
 async fn rounds(stage: &mut Stage, scenario: &Scenario, rounds: u32) {
     stage.for_a_while(QUIET).await;
+    stage.hold().await;
     for round in 1..=rounds {
         if let Err(error) = (scenario.script)(stage).await {
             stage.finding(format!("round {round}: {error}"));
@@ -112,6 +132,7 @@ async fn rounds(stage: &mut Stage, scenario: &Scenario, rounds: u32) {
         }
         stage.steady().await;
     }
+    stage.hold().await;
     stage.for_a_while(QUIET).await;
 }
 

@@ -7,8 +7,8 @@ use calamus_client::Client;
 use calamus_harness::{Cluster, Result, Wait};
 use rand::rngs::SmallRng;
 
-use super::STEADY;
 use super::watch::RolePoller;
+use super::{Monitoring, STEADY};
 use crate::timeline::{MarkKind, Timeline};
 
 /// If a quorum survives a fault, writes must resume within this time.
@@ -28,6 +28,7 @@ pub struct Stage {
     pub(super) redundancy_us: Vec<u64>,
     pub(super) findings: Vec<String>,
     pub(super) notes: Vec<String>,
+    pub(super) monitoring: Monitoring,
 }
 
 impl Stage {
@@ -96,6 +97,13 @@ impl Stage {
         tokio::time::sleep(time).await;
     }
 
+    /// Leaves all as it is, for as long as the monitoring needs to see it.
+    pub(super) async fn hold(&self) {
+        if !self.monitoring.hold.is_zero() {
+            self.for_a_while(self.monitoring.hold).await;
+        }
+    }
+
     /// Waits until a node other than `node` leads.
     ///
     /// # Errors
@@ -114,6 +122,8 @@ impl Stage {
     /// Updates the set of nodes whose roles are polled, after a membership change.
     pub fn watch_nodes(&self) {
         self.poller.set(self.cluster.members().iter().map(|node| (node.name(), node.address())));
+        // The file was writable when the scenario began.
+        let _ = self.monitoring.publish(&self.cluster.members());
     }
 
     /// Picks a random running follower.

@@ -56,6 +56,7 @@ use std::time::Duration;
 
 use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
+use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{DatabaseId, Generation, LogId, Timeline};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -271,6 +272,7 @@ impl Engine {
             journal_bytes: journal.bytes_kept,
             journal_groups: journal.groups,
             journal_bytes_written: journal.bytes_written,
+            sync_times: store.journal.sync_times(),
             version_bytes: store.versions.bytes(),
             staged_bytes: staged.bytes,
             queued_bytes: journal.queued_bytes,
@@ -319,6 +321,8 @@ pub struct EngineStatus {
     pub journal_groups: u64,
     /// Bytes that the journal wrote.
     pub journal_bytes_written: u64,
+    /// How long each group took to write and sync, in microseconds.
+    pub sync_times: Distribution,
     /// Page versions in memory, staged ones included.
     pub version_bytes: usize,
     /// Records and versions of staged batches.

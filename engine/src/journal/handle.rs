@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
+use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use parking_lot::{Condvar, Mutex};
 
@@ -336,6 +337,12 @@ impl Journal {
     #[must_use]
     pub fn stats(&self) -> JournalStats {
         self.shared().state.lock().stats()
+    }
+
+    /// How long each group took to write and sync, in microseconds.
+    #[must_use]
+    pub fn sync_times(&self) -> Distribution {
+        self.shared().state.lock().sync_times.read()
     }
 
     /// Bytes of frames that are not durable yet.

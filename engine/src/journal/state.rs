@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::DiskFile;
 use calamus_disk::error::StorageError;
+use calamus_disk::histogram::Histogram;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 
 use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, span};
@@ -145,6 +146,7 @@ pub(super) struct JournalState {
     pub unattested: bool,
     pub spares: Spares,
     pub stats: JournalStats,
+    pub sync_times: Histogram,
     /// The offset of the next group in the last segment.
     pub end_offset: u64,
     queue: VecDeque<Queued>,
@@ -337,6 +339,7 @@ impl JournalState {
             0 => took,
             _ => (self.stats.recent_sync * 7 + took) / 8,
         };
+        self.sync_times.record_time(took);
         self.stats.groups += 1;
         self.stats.syncs += 1;
         self.stats.bytes_written += written.bytes;

@@ -55,6 +55,8 @@ pub struct TreeInfo {
     pub values: u64,
     /// The number of pages, including those that hold only values.
     pub pages: u64,
+    /// The number of levels: 0 in an empty tree, 1 if the root is a leaf.
+    pub depth: u8,
 }
 
 impl TreeInfo {
@@ -63,7 +65,7 @@ impl TreeInfo {
             TreeKind::Plain => state.entries,
             TreeKind::Multi => state.values,
         };
-        Self { name, kind: state.kind, entries: state.entries, values, pages: state.pages }
+        Self { name, kind: state.kind, entries: state.entries, values, pages: state.pages, depth: state.height }
     }
 }
 

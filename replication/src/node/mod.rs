@@ -10,6 +10,7 @@
 //! 4. The engine writes a final checkpoint and closes. Nothing is appended after that checkpoint.
 
 pub mod forward;
+pub mod measures;
 pub mod reads;
 pub mod service;
 mod sessions;

@@ -74,8 +74,10 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         space_level: counters.space.level.words().to_owned(),
         reserve_bytes: counters.space.reserve_bytes,
         needed_bytes: counters.space.needed_bytes,
-        // The server knows this.
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        // The server knows these.
         security: None,
+        backup_care: Vec::new(),
         process_id: u64::from(std::process::id()),
         frozen: node.inner.merger.is_frozen(),
         damaged: counters.damage.open,

@@ -48,6 +48,11 @@ impl Budget {
         answered
     }
 
+    /// As [`Self::oldest`], unless that request has no frames.
+    pub(crate) fn oldest_with_frames(&self) -> Option<Instant> {
+        self.sent.lock().front().filter(|(bytes, _)| *bytes > 0).map(|(_, sent)| *sent)
+    }
+
     /// When the oldest request without an answer was sent.
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.sent.lock().front().map(|(_, sent)| *sent)

@@ -413,6 +413,7 @@ impl AppendResponses {
                 }
                 continue;
             };
+            let sent = self.budget.oldest_with_frames();
             return match next {
                 Ok(None) => None,
                 Ok(Some(response)) if self.budget.answered() => {
@@ -421,7 +422,11 @@ impl AppendResponses {
                     if let Err(denial) = self.shared.check_denial(self.target, &response) {
                         return Some(Err(denial));
                     }
-                    Some(append_from_wire(response))
+                    let answer = append_from_wire(response);
+                    if let (Ok(Ok(Some(last))), Some(sent)) = (&answer, sent) {
+                        self.shared.peers.timings.acknowledged(self.target, types::to_log_id(last), sent.into_std());
+                    }
+                    Some(answer)
                 }
                 Ok(Some(_)) => Some(Err(rpc_error(&Status::data_loss("a response without a request")))),
                 Err(status) => {

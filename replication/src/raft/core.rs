@@ -140,9 +140,10 @@ impl Core {
         let options = openraft_config(&config, &identity.cluster_id.to_string()).map_err(|error| error.to_string())?;
         let applied = watch::Sender::new(engine.applied().log_id);
         let gate = SwitchGate::default();
-        let log_store = LogStore::new(engine.clone(), gate.clone(), config.fail_points());
+        let mut log_store = LogStore::new(engine.clone(), gate.clone(), config.fail_points());
         let vote_saves = log_store.vote_saves.clone();
-        let machine = StateMachine::new(engine.clone(), applied.clone(), gate, stop.clone());
+        let mut machine = StateMachine::new(engine.clone(), applied.clone(), gate, stop.clone());
+        (log_store.timings, machine.timings) = (peers.timings.clone(), peers.timings.clone());
         let raft = Raft::new(identity.raft_id.0, Arc::new(options), network, log_store, machine)
             .await
             .map_err(|error| error.to_string())?;
@@ -557,6 +558,10 @@ impl Consensus for Core {
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
+    }
+
+    fn sync_time(&self, log_id: LogId) -> Option<Duration> {
+        self.peers.timings.sync_time(log_id)
     }
 
     fn quorum_space(&self) -> QuorumSpace {

@@ -43,6 +43,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::vote_saves::VoteSaves;
+use crate::timings::Timings;
 use crate::types::{Entry, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote, to_vote};
 
 /// Wraps an engine error for openraft, which treats every storage error as fatal.
@@ -88,6 +89,7 @@ pub struct LogStore {
     committed: Arc<Mutex<Option<LogId>>>,
     gate: SwitchGate,
     pub(crate) vote_saves: VoteSaves,
+    pub(crate) timings: Arc<Timings>,
     fail_points: FailPoints,
 }
 
@@ -95,7 +97,7 @@ impl LogStore {
     #[must_use]
     pub fn new(engine: Engine, gate: SwitchGate, fail_points: FailPoints) -> Self {
         let committed = Arc::new(Mutex::new(engine.applied().log_id));
-        Self { engine, committed, gate, vote_saves: VoteSaves::default(), fail_points }
+        Self { engine, committed, gate, vote_saves: VoteSaves::default(), timings: Arc::default(), fail_points }
     }
 
     /// Returns the frames of `entries`. Received entries already have one. The leader's own are encoded here, in order.
@@ -177,7 +179,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(Ok(()));
             return self.engine.append(frames, Box::new(drop)).map_err(storage_error);
         }
-        let done: Done = Box::new(move |result| callback.io_completed(result.map_err(storage_error)));
+        self.timings.appended(&frames);
+        let (timings, last) = (self.timings.clone(), frames[frames.len() - 1].log_id());
+        let done: Done = Box::new(move |result| {
+            callback.io_completed(result.inspect(|()| timings.synced(last)).map_err(storage_error));
+        });
         self.engine.append(frames, done).map_err(storage_error)
     }
 

@@ -4,6 +4,7 @@
 //! streams outlive address changes. An address from `cluster::discovery` overrides the membership.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, LogId, RaftId};
@@ -26,6 +27,7 @@ use crate::openraft_gaps::log_search::{AckSkew, VoterLogEnds};
 use crate::openraft_gaps::read_index::Probe;
 use crate::openraft_gaps::silence::Silence;
 use crate::options::Reach;
+use crate::timings::Timings;
 use crate::types::{self, Membership, NodeInfo, RaftVote};
 
 /// One of the two connections to a peer.
@@ -80,6 +82,7 @@ pub struct Peers {
     pub(crate) ack_skew: AckSkew,
     pub(crate) spaces: Spaces,
     pub(crate) silence: Silence,
+    pub(crate) timings: Arc<Timings>,
 }
 
 impl Peers {
@@ -102,6 +105,7 @@ impl Peers {
             ack_skew: AckSkew::default(),
             spaces: Spaces::default(),
             silence: Silence::default(),
+            timings: Arc::default(),
         }
     }
 

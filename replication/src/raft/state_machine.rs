@@ -24,6 +24,8 @@
 
 use std::io;
 use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Instant;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
@@ -38,6 +40,7 @@ use tokio::sync::watch;
 
 use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, storage_error, when_repaired};
 use crate::consensus::MANY_PAGES;
+use crate::timings::Timings;
 use crate::types::{
     ApplyOutcome, Membership, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec, to_log_id, to_raft_log_id,
 };
@@ -88,6 +91,7 @@ pub struct StateMachine {
     stop: StopReason,
     /// The last installed snapshot.
     installed: Option<SnapshotMeta>,
+    pub(crate) timings: Arc<Timings>,
 }
 
 /// Converts an engine state to openraft's snapshot metadata.
@@ -107,7 +111,7 @@ impl StateMachine {
     #[must_use]
     pub fn new(engine: Engine, applied: watch::Sender<Option<LogId>>, gate: SwitchGate, stop: StopReason) -> Self {
         applied.send_replace(engine.applied().log_id);
-        Self { engine, applied, gate, stop, installed: None }
+        Self { engine, applied, gate, stop, installed: None, timings: Arc::default() }
     }
 
     fn fail(&self, error: impl std::fmt::Display) -> io::Error {
@@ -180,7 +184,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let frame = entry.frame.as_ref().expect("an entry to apply comes from the journal, with its frame");
+            let began = Instant::now();
             let outcome = self.apply_repaired(frame).await?;
+            self.timings.applied(frame.log_id(), began);
             self.applied.send_replace(Some(to_log_id(&entry.log_id)));
             if let Some(responder) = responder {
                 responder.send(outcome);

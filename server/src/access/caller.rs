@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Context;
 use std::time::SystemTime;
 
-use calamus_proto::v1::{Consistency, Privilege};
+use calamus_proto::v1::Consistency;
 use calamus_proto::{ROUTING_METADATA, TOKEN_METADATA};
 use calamus_replication::error::{Outcome, TxnError, reason};
 use calamus_tls::Holder;
@@ -127,7 +127,7 @@ impl Caller {
             return check_plain(access, call).map(|()| Caller(None));
         }
         let who = identify(access, proof, call, headers);
-        let is_routing = call.need == Need::Right(Privilege::Status) && headers.contains_key(ROUTING_METADATA);
+        let is_routing = call.serves_routing() && headers.contains_key(ROUTING_METADATA);
         let (standing, claimed, what, is_recorded) = Default::default();
         let caller = Caller(Some(Arc::new(State {
             access: access.clone(),

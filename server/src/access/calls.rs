@@ -34,15 +34,21 @@ pub struct Call {
     pub is_audited: bool,
     /// A new node serves it before it knows the users.
     pub is_for_new_nodes: bool,
+    /// It is meant to last, so its age says nothing.
+    pub stays_open: bool,
 }
 
 const fn call(path: &'static str, need: Need) -> Call {
-    Call { path, need, is_stream: false, is_read: false, is_audited: false, is_for_new_nodes: false }
+    Call { path, need, is_stream: false, is_read: false, is_audited: false, is_for_new_nodes: false, stays_open: false }
 }
 
 impl Call {
     const fn stream(self) -> Call {
         Call { is_stream: true, ..self }
+    }
+
+    const fn open_stream(self) -> Call {
+        Call { stays_open: true, ..self.stream() }
     }
 
     const fn reads(self) -> Call {
@@ -62,6 +68,24 @@ impl Call {
         CALLS.iter().find(|call| call.path == path)
     }
 
+    pub fn txn() -> &'static Call {
+        &CALLS[0]
+    }
+
+    pub fn get() -> &'static Call {
+        &CALLS[1]
+    }
+
+    /// Its place in [`CALLS`].
+    pub fn number(&self) -> usize {
+        CALLS.element_offset(self).expect("the call is in the table")
+    }
+
+    /// Whether any user may make it to look for the leader, and then gets a smaller answer.
+    pub fn serves_routing(&self) -> bool {
+        self.path == "/calamus.v1.Cluster/Status"
+    }
+
     /// Whether it needs TLS even on a node that takes plain connections.
     pub fn is_about_users(&self) -> bool {
         self.path.starts_with("/calamus.v1.Auth/")
@@ -71,21 +95,30 @@ impl Call {
     pub fn name(&self) -> String {
         self.path.rsplit('.').next().unwrap_or(self.path).replace('/', ".")
     }
+
+    /// The name in metrics, which tells the two versions of reflection apart.
+    pub fn label(&self) -> String {
+        self.name() + if self.path.contains(".v1alpha.") { "Alpha" } else { "" }
+    }
 }
 
+/// `GET /metrics` on the node's own port.
+pub static SCRAPE: Call = call("/calamus.Http/Metrics", Right(Status)).for_new_nodes();
+
 /// The most frequent calls come first.
-static CALLS: &[Call] = &[
+pub static CALLS: &[Call] = &[
     call("/calamus.v1.Kv/Txn", Data),
-    call("/calamus.v1.Kv/TxnStream", Data).stream(),
     call("/calamus.v1.Kv/Get", Data).reads(),
+    call("/calamus.v1.Kv/TxnStream", Data).open_stream(),
     call("/calamus.v1.Kv/Scan", Data).stream().reads(),
     call("/calamus.v1.Kv/ListTrees", Data).reads(),
+    call("/calamus.v1.Kv/DescribeTrees", Data).reads(),
     call("/calamus.v1.Kv/OpenSession", Data),
     call("/calamus.v1.Kv/CloseSession", Data),
     call("/calamus.v1.Kv/Resolve", Data),
     call("/calamus.v1.Ranges/Split", Data).reads(),
-    call("/calamus.v1.Watch/Watch", Data).stream().reads(),
-    call("/calamus.v1.Watch/WatchBatches", Data).stream().reads(),
+    call("/calamus.v1.Watch/Watch", Data).open_stream().reads(),
+    call("/calamus.v1.Watch/WatchBatches", Data).open_stream().reads(),
     call("/calamus.v1.Cluster/Status", Right(Status)).for_new_nodes(),
     call("/calamus.v1.Cluster/Add", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Promote", Right(Membership)).audited(),
@@ -103,6 +136,9 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Auth/WhoAmI", Identity),
     call("/calamus.v1.Auth/List", Right(Users)).reads().audited(),
     call("/calamus.v1.Auth/Change", Right(Users)).audited(),
+    call("/calamus.v1.Monitor/Activity", Right(Status)),
+    call("/calamus.v1.Monitor/Settings", Right(Membership)).audited(),
+    call("/calamus.v1.Monitor/SetLogFilter", Right(Membership)).audited(),
     call("/calamus.raft.v1.Raft/Heartbeat", Node),
     call("/calamus.raft.v1.Raft/Vote", Node),
     call("/calamus.raft.v1.Raft/PreVote", Node),
@@ -114,11 +150,11 @@ static CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/Forward", Node),
     call("/calamus.raft.v1.Raft/FetchPage", Node),
     call("/calamus.raft.v1.Raft/FetchFrame", Node),
-    call("/calamus.raft.v1.Raft/Append", Node).stream(),
+    call("/calamus.raft.v1.Raft/Append", Node).open_stream(),
     call("/calamus.raft.v1.Raft/InstallSnapshot", Node).stream(),
     call("/calamus.raft.v1.Raft/Seed", Node).stream(),
     call("/grpc.health.v1.Health/Check", Nothing),
-    call("/grpc.health.v1.Health/Watch", Nothing).stream(),
+    call("/grpc.health.v1.Health/Watch", Nothing).open_stream(),
     call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Identity).stream(),
     call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Identity).stream(),
 ];
@@ -148,5 +184,6 @@ mod tests {
             }
         }
         assert_eq!(count, CALLS.len());
+        assert_eq!([Call::txn().name(), Call::get().name()], ["Kv.Txn", "Kv.Get"]);
     }
 }

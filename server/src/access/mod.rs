@@ -107,6 +107,10 @@ impl Access {
         self.tls.as_ref()
     }
 
+    pub fn allows_plain(&self) -> bool {
+        self.allow_plain
+    }
+
     pub fn audit(&self) -> &Audit {
         &self.audit
     }

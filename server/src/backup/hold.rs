@@ -13,7 +13,7 @@ use calamus_engine::replica::{Engine, LogIndex, Pin};
 use calamus_engine::space::SpaceLevel;
 use tracing::warn;
 
-use super::targets::Targets;
+use super::targets::{CurrentTargets, Targets};
 
 /// How often the checkpoint and the free space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,10 +43,22 @@ pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<J
     targets.iter().map(hold).collect()
 }
 
-/// Advances the pins as backups complete. Runs until the node stops.
-pub(crate) async fn keep(holds: Vec<JournalHold>) -> Infallible {
-    futures::future::join_all(holds.into_iter().map(JournalHold::keep)).await;
-    std::future::pending().await
+/// Advances the pins as backups complete, and replaces them when the targets change. Runs until the node stops.
+pub(crate) async fn keep(
+    mut holds: Vec<JournalHold>,
+    engine: &Engine,
+    mut targets: CurrentTargets,
+    max_bytes: u64,
+) -> Infallible {
+    loop {
+        let advancing = futures::future::join_all(holds.into_iter().map(JournalHold::keep));
+        let mut advancing = std::pin::pin!(async { (advancing.await, std::future::pending::<Infallible>().await).1 });
+        tokio::select! {
+            never = &mut advancing => match never {},
+            // The old pins still hold, so nothing is purged in between.
+            Ok(()) = targets.changed() => holds = begin(engine, &targets.borrow(), max_bytes),
+        }
+    }
 }
 
 impl JournalHold {

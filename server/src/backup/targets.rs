@@ -12,33 +12,70 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use calamus_engine::RealDisk;
 use calamus_engine::backup::{BackupOptions, BackupStore, Backups, DirectoryStore};
+use tokio::sync::watch;
 use url::Url;
 
 use super::encrypted::EncryptedStore;
 use super::error::RunError;
 use super::keys::KeySource;
 use super::object::{BucketStore, RetryPolicy};
-use crate::config::file::BackupSettings;
+use crate::config::file::{BackupSettings, CareSettings, ScheduleSettings, TargetSettings};
 use crate::failure::Failure;
 use crate::peer::clock::BackupClock;
 
 /// The backup locations in the node's configuration, by name.
-#[derive(Clone, Debug, Default)]
-pub struct Targets(BTreeMap<String, PlaceUrl>);
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Targets(BTreeMap<String, (PlaceUrl, Plan)>);
+
+/// The targets of a running node, which a reload replaces.
+pub(crate) type CurrentTargets = watch::Receiver<Targets>;
+
+/// What a node does with a target by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Plan {
+    pub schedule: ScheduleSettings,
+    pub care: CareSettings,
+}
+
+impl Plan {
+    /// The time between two backups of any kind.
+    pub fn interval(&self) -> Duration {
+        self.schedule.full_every.into_iter().chain(self.schedule.incremental_every).min().unwrap_or_default()
+    }
+}
 
 impl Targets {
     /// Collects the targets of a configuration.
     #[must_use]
     pub fn new(settings: &BackupSettings) -> Self {
-        Self(settings.targets.iter().map(|(name, target)| (name.clone(), target.url.clone())).collect())
+        Self::with_care(settings, &BTreeMap::new())
+    }
+
+    pub(crate) fn with_care(settings: &BackupSettings, care: &BTreeMap<String, CareSettings>) -> Self {
+        let target = |(name, target): (&String, &TargetSettings)| {
+            let plan = Plan { schedule: target.schedule(), care: care.get(name).cloned().unwrap_or_default() };
+            (name.clone(), (target.url.clone(), plan))
+        };
+        Self(settings.targets.iter().map(target).collect())
+    }
+
+    /// These targets, for a node that never reloads them.
+    pub(crate) fn fixed(self) -> CurrentTargets {
+        watch::channel(self).1
     }
 
     /// The names and locations, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &PlaceUrl)> {
-        self.0.iter()
+        self.0.iter().map(|(name, (place, _))| (name, place))
+    }
+
+    /// The targets that have a schedule.
+    pub(crate) fn scheduled(&self) -> impl Iterator<Item = (&String, &Plan)> {
+        self.0.iter().map(|(name, (_, plan))| (name, plan)).filter(|(_, plan)| plan.schedule.is_set())
     }
 
     /// The location of a target.
@@ -46,8 +83,8 @@ impl Targets {
     /// # Errors
     /// [`RunError::NoTarget`].
     pub fn place(&self, name: &str) -> Result<&PlaceUrl, RunError> {
-        let known = || self.0.keys().cloned().collect();
-        self.0.get(name).ok_or_else(|| RunError::NoTarget { name: name.to_owned(), known: known() })
+        let missing = || RunError::NoTarget { name: name.to_owned(), known: self.0.keys().cloned().collect() };
+        self.0.get(name).map(|(place, _)| place).ok_or_else(missing)
     }
 
     /// Opens the backups in a target.

@@ -3,10 +3,12 @@
 //! Results go to stdout, as text or, with `--json`, as one JSON document or JSON lines. Progress, logs and errors go to
 //! stderr. An error says what happened, why, and what to do next. [`Exit`] lists the exit codes.
 
+mod about;
 mod access;
 mod backup;
 mod cluster;
 mod common;
+mod config;
 mod credentials;
 pub mod data;
 mod dev;
@@ -16,6 +18,7 @@ mod pki;
 mod restore;
 mod serve;
 pub mod table;
+mod top;
 mod watch;
 
 use std::process::ExitCode;
@@ -50,6 +53,8 @@ enum Command {
     #[command(hide = true)]
     DrillNode(Box<serve::ServeArgs>),
     Cluster(cluster::ClusterArgs),
+    Top(Box<top::TopArgs>),
+    Config(Box<config::ConfigArgs>),
     Pki(pki::PkiArgs),
     Auth(Box<access::AuthArgs>),
     User(Box<access::UserArgs>),
@@ -61,6 +66,8 @@ enum Command {
     Page(page::PageArgs),
     Salvage(salvage::SalvageArgs),
     Watch(Box<watch::WatchArgs>),
+    #[command(flatten)]
+    About(about::AboutCommand),
     /// get, put, del, scan, txn, load, session.
     #[command(flatten)]
     Data(data::DataCommand),
@@ -78,8 +85,13 @@ pub fn main() -> ExitCode {
             _ => command,
         })
         .get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let exit = run(cli.command).unwrap_or_else(|failure| {
+    let ended = match matches.subcommand_name() {
+        // Their flags are complete only with those of the configuration file.
+        Some("serve") => serve::run(FaultGate::Shut),
+        Some("drill-node") => serve::run(FaultGate::Open),
+        _ => run(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command),
+    };
+    let exit = ended.unwrap_or_else(|failure| {
         output::complain(&failure.to_string());
         failure.exit
     });
@@ -89,11 +101,13 @@ pub fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<Exit, Failure> {
     match command {
-        Command::Serve(args) => serve::run(*args, FaultGate::Shut),
+        Command::Serve(_) | Command::DrillNode(_) => unreachable!("`main` runs these"),
         Command::Dev(args) => dev::run(args),
         Command::Drill(args) => drill::run(&args),
-        Command::DrillNode(args) => serve::run(*args, FaultGate::Open),
         Command::Cluster(args) => cluster::run(args),
+        Command::Top(args) => top::run(&args),
+        Command::Config(args) => config::run(*args),
+        Command::About(command) => about::run(command),
         Command::Pki(args) => pki::run(args),
         Command::Auth(args) => access::run(*args),
         Command::User(args) => access::run_user(*args),

@@ -1,36 +1,40 @@
-//! `calamus serve`: sets up logging and runs one node.
-
-use std::io::IsTerminal;
+//! `calamus serve`: combines the flags with the file, sets up the log and runs one node.
 
 use clap::Args;
-use tracing_subscriber::EnvFilter;
 
 use super::{Exit, Failure};
 use crate::config::ServeConfig;
 use crate::config::faults::FaultGate;
+use crate::config::flags::{self, Variables};
+use crate::process::log::{self, LogFormat};
 use crate::process::output;
 
 /// Runs one node.
 ///
 /// On SIGTERM or SIGINT the node transfers leadership, writes a checkpoint and exits with code 0. SIGUSR1 does the same
-/// without the transfer.
+/// without the transfer. SIGHUP reloads the file of --config.
 #[derive(Debug, Args)]
+#[command(mut_arg("dir", |dir| dir.required(false).required_unless_present("config")))]
 pub struct ServeArgs {
     #[command(flatten)]
-    config: ServeConfig,
+    _declared: ServeConfig,
 }
 
-pub fn run(args: ServeArgs, gate: FaultGate) -> Result<Exit, Failure> {
-    let filter = EnvFilter::try_new(&args.config.log).map_err(|error| {
-        let next = "examples: `info`, `debug`, `warn,calamus_replication=debug`";
-        Failure::new(format!("--log `{}` is not a filter", args.config.log), error, next).with_exit(Exit::Usage)
+/// Runs the node with the arguments of this process.
+pub fn run(gate: FaultGate) -> Result<Exit, Failure> {
+    let config = flags::resolve(&std::env::args_os().skip(2).collect::<Vec<_>>(), Variables::Read)?;
+    if config.dir.as_os_str().is_empty() {
+        let next = "pass --dir DIR, or put `dir = \"/var/lib/calamus\"` at the top of the configuration";
+        return Err(Failure::new("the node has no directory", "nothing sets `dir`", next).with_exit(Exit::Usage));
+    }
+    let filter = log::parse_filter(&config.log).map_err(|why| {
+        Failure::new(format!("--log `{}` is not a filter", config.log), why, log::EXAMPLES).with_exit(Exit::Usage)
     })?;
     output::start(|lost, why| format!("calamus: {lost} lines are lost here: {why}"))?;
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| output::Log)
-        .with_ansi(std::io::stderr().is_terminal())
-        .init();
-    crate::serve::run_with(args.config, gate)?;
+    if config.monitoring.log_format == LogFormat::Json {
+        output::use_json();
+    }
+    log::start(filter, config.monitoring.log_format);
+    crate::serve::run_with(config, gate)?;
     Ok(Exit::Done)
 }

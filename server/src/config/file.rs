@@ -1,7 +1,9 @@
-//! The configuration file of a node (`calamus serve --config FILE`). It holds the structured settings that do not fit
-//! into flags; see [`crate::config`] for the rest.
+//! The configuration file of a node (`calamus serve --config FILE`): any of its flags, and then the backup targets.
 //!
 //! ```toml
+//! dir = "/var/lib/calamus"
+//! checkpoint_mib = 512
+//!
 //! [backup.targets.cold]
 //! url = "s3://cold/calamus/eu-1"
 //!
@@ -9,6 +11,8 @@
 //! full_every = "1week"
 //! incremental_every = "1h"
 //! limit_mib_s = 50
+//! keep_chains = 4
+//! test_every = "1week"
 //!
 //! [backup.targets.near]
 //! url = "file:///var/backups/calamus"
@@ -19,19 +23,25 @@
 //! default file.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
+use std::fs::File;
+use std::io::Read;
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::Error;
+use toml::{Spanned, Value};
 
+use super::flags::{self, WrittenFlag};
 use crate::backup::keys::KeySource;
-use crate::backup::targets::PlaceUrl;
+use crate::backup::targets::{PlaceUrl, Targets};
 use crate::config::node_name;
 use crate::failure::Failure;
 
-/// A configuration file.
+const MAX_BYTES: usize = 1 << 20;
+
+/// The backup targets of a configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -76,18 +86,62 @@ struct WrittenTarget {
     #[serde(default, deserialize_with = "duration")]
     incremental_every: Option<Duration>,
     limit_mib_s: Option<NonZeroU32>,
+    keep_chains: Option<NonZeroUsize>,
+    #[serde(default, deserialize_with = "duration")]
+    keep_for: Option<Duration>,
+    #[serde(default, deserialize_with = "duration")]
+    test_every: Option<Duration>,
+    test_dir: Option<PathBuf>,
 }
+
+/// The expiry and the test restores of a target.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CareSettings {
+    pub keep_chains: Option<NonZeroUsize>,
+    pub keep_for: Option<Duration>,
+    pub test_every: Option<Duration>,
+    /// Where a test restores to; `None` for the node's directory.
+    pub test_dir: Option<PathBuf>,
+}
+
+impl CareSettings {
+    pub fn expires(&self) -> bool {
+        self.keep_chains.is_some() || self.keep_for.is_some()
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.expires() || self.test_every.is_some()
+    }
+}
+
+/// All settings of a target. Programs build [`TargetSettings`] with struct literals, so it cannot gain fields.
+#[derive(Deserialize)]
+#[serde(try_from = "WrittenTarget")]
+struct WholeTarget(TargetSettings, CareSettings);
 
 impl TryFrom<WrittenTarget> for TargetSettings {
     type Error = &'static str;
 
     fn try_from(written: WrittenTarget) -> Result<Self, Self::Error> {
-        let WrittenTarget { mut url, key_file, key_command, full_every, incremental_every, limit_mib_s } = written;
-        if key_file.as_deref().is_some_and(Path::is_relative) {
-            return Err("key_file is relative to the working directory; use an absolute path");
+        WholeTarget::try_from(written).map(|WholeTarget(settings, _)| settings)
+    }
+}
+
+impl TryFrom<WrittenTarget> for WholeTarget {
+    type Error = &'static str;
+
+    fn try_from(written: WrittenTarget) -> Result<Self, Self::Error> {
+        let WrittenTarget { keep_chains, keep_for, test_every, test_dir, .. } = written;
+        let WrittenTarget { mut url, key_file, key_command, full_every, incremental_every, limit_mib_s, .. } = written;
+        let care = CareSettings { keep_chains, keep_for, test_every, test_dir };
+        if [&key_file, &care.test_dir].into_iter().flatten().any(|path| path.is_relative()) {
+            return Err("key_file or test_dir is relative to the working directory; use an absolute path");
+        }
+        if care.is_set() && full_every.or(incremental_every).is_none() {
+            return Err("expiry and tests follow scheduled backups; add full_every or incremental_every");
         }
         url.key = KeySource::of(key_file, key_command)?;
-        Ok(TargetSettings { url, full_every, incremental_every, limit_mib_s })
+        Ok(WholeTarget(TargetSettings { url, full_every, incremental_every, limit_mib_s }, care))
     }
 }
 
@@ -149,42 +203,100 @@ impl Settings {
     /// # Errors
     /// If the file is unreadable or invalid.
     pub fn read(file: Option<&Path>) -> Result<Settings, Failure> {
-        let Some(file) = file else { return Ok(Settings::default()) };
-        let bytes = std::fs::read(file).map_err(|error| {
+        let file = ConfigFile::read(file)?;
+        file.check_keys().map(|()| file.settings)
+    }
+}
+
+/// A whole configuration file.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConfigFile {
+    pub flags: Vec<WrittenFlag>,
+    pub settings: Settings,
+    care: BTreeMap<String, CareSettings>,
+    /// The settings of the targets as written, for `calamus config show`.
+    pub target_lines: Vec<(String, String)>,
+}
+
+impl ConfigFile {
+    /// Reads `file`, or returns an empty one for `None`.
+    pub fn read(file: Option<&Path>) -> Result<ConfigFile, Failure> {
+        let Some(file) = file else { return Ok(ConfigFile::default()) };
+        let mut bytes = Vec::new();
+        File::open(file).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)).map_err(|error| {
             let what = format!("cannot read the configuration {}", file.display());
             Failure::new(what, error, "check the path given to --config, and its permissions")
         })?;
-        let settings = decode_text(&bytes).and_then(|text| Settings::parse(&text)).map_err(|why| {
-            let next = "correct the file; a minimal example has the lines `[backup.targets.cold]` and \
-                        `url = \"s3://cold/calamus\"`, and docs/operations/backup.md lists all settings";
+        let text = if bytes.len() > MAX_BYTES { Err("it has more than 1 MiB".to_owned()) } else { decode_text(&bytes) };
+        text.and_then(|text| ConfigFile::parse(&text)).map_err(|why| {
+            let next = "correct the file: first flags, as in `checkpoint_mib = 512`, then targets, as in the lines \
+                        `[backup.targets.cold]` and `url = \"s3://cold/calamus\"`; see docs/operations/configuration.md";
             Failure::new(format!("the configuration {} is invalid", file.display()), why, next)
-        })?;
-        // A command runs only on use: a key service that is down must not keep the node from starting.
-        let keys = settings.backup.targets.values().filter_map(|target| target.url.key.as_ref());
+        })
+    }
+
+    pub(super) fn parse(text: &str) -> Result<ConfigFile, String> {
+        #[derive(Default, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Backup {
+            #[serde(default)]
+            targets: BTreeMap<String, WholeTarget>,
+        }
+        #[derive(Deserialize)]
+        struct Tables {
+            #[serde(default)]
+            backup: Backup,
+        }
+        let mut top: BTreeMap<Spanned<String>, Value> = toml::from_str(text).map_err(|error| describe(&error, text))?;
+        let backup = top.remove("backup");
+        let written =
+            top.iter().map(|(name, value)| (line_at(text, name.span().start), name.get_ref().as_str(), value));
+        let mut file = ConfigFile { flags: flags::read(written)?, ..ConfigFile::default() };
+        let Tables { backup: Backup { targets } } = toml::from_str(text).map_err(|error| describe(&error, text))?;
+        for (name, WholeTarget(settings, care)) in targets {
+            node_name(&name)
+                .map_err(|why| format!("the target `{name}`: {}", why.replace("node name", "target's name")))?;
+            let lines = backup.as_ref().and_then(|backup| backup.get("targets")?.get(&name)?.as_table());
+            file.target_lines.extend(lines.into_iter().flatten().map(|(key, value)| {
+                // A command may hold a secret.
+                let value = if key == "key_command" { Some("(not shown)".to_owned()) } else { flags::scalar(value) };
+                (format!("backup.targets.{name}.{key}"), value.unwrap_or_default())
+            }));
+            file.settings.backup.targets.insert(name.clone(), settings);
+            file.care.insert(name, care);
+        }
+        Ok(file)
+    }
+
+    /// Reads the key files. A command runs only on use: a key service that is down must not keep the node from starting.
+    pub fn check_keys(&self) -> Result<(), Failure> {
+        let keys = self.settings.backup.targets.values().filter_map(|target| target.url.key.as_ref());
         for key in keys.filter(|key| matches!(key, KeySource::File(_))) {
             key.load()?;
             key.exposure().inspect(|warning| tracing::warn!("{warning}"));
         }
-        Ok(settings)
+        Ok(())
     }
 
-    fn parse(text: &str) -> Result<Settings, String> {
-        let settings: Settings = toml::from_str(text).map_err(|error| describe(&error, text))?;
-        for name in settings.backup.targets.keys() {
-            node_name(name)
-                .map_err(|why| format!("the target `{name}`: {}", why.replace("node name", "target's name")))?;
-        }
-        Ok(settings)
+    pub fn targets(&self) -> Targets {
+        Targets::with_care(&self.settings.backup, &self.care)
     }
+}
+
+/// The number of the line that holds this offset, from 1.
+fn line_at(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
 /// Names the line and its setting, but does not quote the line: it may hold a secret.
 fn describe(error: &toml::de::Error, text: &str) -> String {
-    let before = error.span().and_then(|span| text.get(..span.start));
-    let Some(number) = before.map(|before| before.matches('\n').count()) else { return error.message().to_owned() };
-    let setting = text.lines().nth(number).and_then(|line| line.split_once('=')).map(|(name, _)| name.trim());
+    let Some(number) = error.span().map(|span| line_at(text, span.start)) else { return error.message().to_owned() };
+    let setting = text.lines().nth(number - 1).and_then(|line| line.split_once('=')).map(|(name, _)| name.trim());
+    if setting.is_some_and(flags::exists) && error.message().starts_with("unknown field") {
+        return format!("line {number} ({}): a flag must stand above the first `[table]`", setting.unwrap_or_default());
+    }
     let setting = setting.filter(|name| !name.contains(' ')).map(|name| format!(" ({name})")).unwrap_or_default();
-    format!("line {}{setting}: {}", number + 1, error.message().trim_end())
+    format!("line {number}{setting}: {}", error.message().trim_end())
 }
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character, so the position of a
@@ -212,6 +324,10 @@ pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<Settings, String> {
+        ConfigFile::parse(text).map(|file| file.settings)
+    }
+
     #[test]
     fn a_file_is_read_however_an_editor_saved_it() {
         let text = "[backup.targets.cold]\r\nurl = \"s3://cold/a\" # \u{e4} \u{1f980}\r\n";
@@ -227,7 +343,7 @@ mod tests {
         for bytes in saved {
             assert_eq!(decode_text(&bytes).as_deref(), Ok(text));
         }
-        assert!(Settings::parse(text).unwrap().backup.targets.contains_key("cold"));
+        assert!(parse(text).unwrap().backup.targets.contains_key("cold"));
         assert_eq!(decode_text(b""), Ok(String::new()));
         let why = decode_text(b"a = 1\nb = \"\xe4\"").unwrap_err();
         assert!(why.contains("line 2") && why.contains("UTF-8"), "{why}");
@@ -236,10 +352,10 @@ mod tests {
     #[test]
     fn targets_have_names_and_places() {
         let text = "[backup.targets.cold]\nurl = \"s3://cold/a\"\n[backup.targets.near]\nurl = \"/var/backups\"\n";
-        let targets = Settings::parse(text).unwrap().backup.targets;
+        let targets = parse(text).unwrap().backup.targets;
         let urls: Vec<_> = targets.iter().map(|(name, target)| (name.as_str(), target.url.to_string())).collect();
         assert_eq!(urls, [("cold", "s3://cold/a".to_owned()), ("near", "/var/backups".to_owned())]);
-        assert_eq!(Settings::parse("").unwrap(), Settings::default());
+        assert_eq!(parse("").unwrap(), Settings::default());
         assert!(!targets["cold"].schedule().is_set());
     }
 
@@ -247,7 +363,7 @@ mod tests {
     fn a_schedule_accepts_durations_with_units() {
         let text = "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1week\"\nincremental_every = \"1h 30m\"\n\
                     limit_mib_s = 3";
-        let schedule = Settings::parse(text).unwrap().backup.targets["a"].schedule();
+        let schedule = parse(text).unwrap().backup.targets["a"].schedule();
         let seconds = |seconds: u64| Some(Duration::from_secs(seconds));
         let wanted = ScheduleSettings {
             full_every: seconds(7 * 86_400),
@@ -264,6 +380,21 @@ mod tests {
             ("[backups]", "backups"),
             ("[backup.targets.a]\nurl = \"s3://b\"\nspeed = 1", "speed"),
             ("[backup.targets.a]", "url"),
+            ("[backup.targets.a]\nurl = \"/a\"\nkeep_chains = 2", "add full_every"),
+            ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1h\"\nkeep_chains = 0", "line 4 (keep_chains)"),
+            ("[backup.targets.a]\nurl = \"/a\"\nworkers = 2", "line 3 (workers): a flag must stand above"),
+            ("\nworker = 2", "line 2 (worker): there is no such setting; is it `workers`?"),
+            ("workers = 0", "line 1 (workers): 0 is not in 1..=64"),
+            ("workers = [1, 2]", "one value"),
+            ("workers = 1.5", "one value"),
+            ("bootstrap = \"no\"", "true or false"),
+            ("as = \"king\"", "voter, learner, observer"),
+            ("dir = \"data\"", "absolute path"),
+            ("listen = \"7001\"", "HOST:PORT"),
+            ("log = \"verbose\"", "verbose"),
+            ("config = \"/b.toml\"", "no such setting"),
+            ("seed_mib_s = 1\nseed-mib-s = 2", "twice"),
+            ("seed_from = \"backup:s3://key:sesame@b\"", "line 1 (seed_from)"),
             ("[backup.targets.a]\nurl = \"gs://b\"", "gs"),
             ("[backup.targets.a]\nurl = \"backups\"", "absolute path"),
             ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"often\"", "often"),
@@ -274,7 +405,7 @@ mod tests {
             ("[backup.targets.a]\nurl = \"/a\"\nkey_comand = \"echo sesame\"", "key_comand"),
             ("[backup.targets.a]\nurl = \"/a\"\nkey_file = \"a.key\"", "absolute path"),
         ] {
-            let why = Settings::parse(text).expect_err(text);
+            let why = parse(text).expect_err(text);
             assert!(why.contains(named) && !why.contains("sesame"), "{text}: {why}");
         }
     }

@@ -1,4 +1,4 @@
-//! The configuration of a node. Flags override the environment, which overrides the values stored in the directory.
+//! The configuration of a node. Flags override the environment, then the file, then the values stored in the directory.
 //!
 //! `node.meta` stores the name, the listen address and the advertised address, so only the first start needs more than
 //! `--dir`. On later starts, flags can change the addresses, but a different name is rejected.
@@ -6,24 +6,28 @@
 mod endpoint;
 pub mod faults;
 pub mod file;
+pub(crate) mod flags;
 pub(crate) mod security;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use calamus_engine::replica::SpaceOptions;
-use calamus_proto::v1::Aim;
+use calamus_proto::v1::{Aim, Setting};
 use calamus_replication::options::Reach;
 use clap::builder::{FalseyValueParser, Resettable};
 use clap::{Arg, ArgAction, Args, Command, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
+use crate::process::log::LogFormat;
 use crate::seeding::PreferredSource;
 pub use endpoint::Endpoint;
 pub(crate) use endpoint::EndpointList;
+use file::ConfigFile;
 use security::SecurityConfig;
 
 /// The default log filter. It silences openraft, which logs every retry; Calamus logs the important events itself.
@@ -148,7 +152,7 @@ pub struct NodeConfig {
     /// The minimum election timeout, in milliseconds. The maximum is twice this value.
     #[arg(long, env = "CALAMUS_ELECTION_TIMEOUT_MS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(50..=60_000), value_name = "MS")]
     pub election_timeout_ms: u32,
-    /// A TOML file that defines backup targets and schedules. See docs/operations/backup.md.
+    /// A TOML file with any of these flags, and with backup targets. See docs/operations/configuration.md.
     #[arg(long, env = "CALAMUS_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The filter for the log on stderr, such as `info` or `warn,calamus_replication=debug`.
@@ -181,8 +185,38 @@ pub(crate) struct ServeConfig {
     #[command(flatten)]
     pub node: NodeConfig,
     #[command(flatten)]
+    pub monitoring: MonitoringConfig,
+    #[command(flatten)]
     pub security: SecurityConfig,
+    /// The arguments that all this came from, for a reload.
+    #[arg(skip)]
+    pub arguments: Option<Vec<OsString>>,
+    /// The file of `--config`, if it has been read.
+    #[arg(skip)]
+    pub file: Option<ConfigFile>,
+    /// All values, with their sources.
+    #[arg(skip)]
+    pub settings: Vec<Setting>,
 }
+
+/// The flags for metrics and the log.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct MonitoringConfig {
+    /// The form of the log's lines.
+    #[arg(long, env = "CALAMUS_LOG_FORMAT", value_enum, default_value_t = LogFormat::Plain, value_name = "FORMAT")]
+    pub log_format: LogFormat,
+    /// Log reads and writes that take this long, in milliseconds; 0 for none. At most one line a second for each kind.
+    #[arg(long, env = "CALAMUS_SLOW_MS", default_value_t = DEFAULT_SLOW_MS, value_name = "MS")]
+    pub slow_ms: u32,
+    /// Also serve /metrics, /livez and /readyz at this address, without TLS and to any caller.
+    #[arg(long, env = "CALAMUS_METRICS_LISTEN", value_name = "HOST:PORT")]
+    pub metrics_listen: Option<Endpoint>,
+    /// Do not time calls and frames, and do not serve /metrics.
+    #[arg(long, env = "CALAMUS_NO_METRICS", value_parser = FalseyValueParser::new())]
+    pub no_metrics: bool,
+}
+
+const DEFAULT_SLOW_MS: u32 = 1000;
 
 impl Deref for ServeConfig {
     type Target = NodeConfig;
@@ -194,7 +228,14 @@ impl Deref for ServeConfig {
 
 impl ServeConfig {
     pub fn new(node: &NodeConfig) -> ServeConfig {
-        ServeConfig { join_lists: Vec::new(), node: node.clone(), security: SecurityConfig::default() }
+        let monitoring = MonitoringConfig {
+            log_format: LogFormat::Plain,
+            slow_ms: DEFAULT_SLOW_MS,
+            metrics_listen: None,
+            no_metrics: false,
+        };
+        let (join_lists, security, arguments, file, settings) = Default::default();
+        ServeConfig { join_lists, node: node.clone(), monitoring, security, arguments, file, settings }
     }
 
     /// The `--join` addresses in their given order, without duplicates.

@@ -1,4 +1,4 @@
-//! One-shot calls, with timeouts, to the `Cluster` service of other nodes, and two background tasks built on them.
+//! One-shot calls, with timeouts, to other nodes, and two background tasks built on them.
 
 pub mod address;
 pub(crate) mod clock;
@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use calamus_client::Credentials;
 use calamus_proto::v1::cluster_client::ClusterClient;
+use calamus_proto::v1::monitor_client::MonitorClient;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse, StatusRequest,
-    StatusResponse,
+    ActivityRequest, ActivityResponse, AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse, SeedFromRequest,
+    SeedFromResponse, StatusRequest, StatusResponse,
 };
 use calamus_replication::Node;
 use calamus_tls::Rejected;
@@ -78,6 +79,28 @@ pub(crate) fn is_refusal(error: &Status) -> bool {
 }
 
 /// Connects and makes one call, both within `limit`.
+pub(crate) async fn call_on<M, T, F>(
+    address: &str,
+    limit: Duration,
+    message: M,
+    send: impl FnOnce(Channel, Request<M>) -> F,
+) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    let call = async {
+        let channel = channel(address, limit).await?;
+        let request = credentials().request(&channel, message).await?;
+        send(channel, request).await
+    };
+    // Boxed, so that the large connect future is not embedded in the future of every caller.
+    match tokio::time::timeout(limit, Box::pin(call)).await {
+        Ok(response) => response.map(Response::into_inner),
+        Err(_) => Err(Status::deadline_exceeded(format!("{address} did not answer within {} ms", limit.as_millis()))),
+    }
+}
+
+/// As [`call_on`], for the `Cluster` service.
 async fn call<M, T, F>(
     address: &str,
     limit: Duration,
@@ -87,16 +110,14 @@ async fn call<M, T, F>(
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let call = async {
-        let channel = channel(address, limit).await?;
-        let request = credentials().request(&channel, message).await?;
-        send(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES), request).await
-    };
-    // Boxed, so that the large connect future is not embedded in the future of every caller.
-    match tokio::time::timeout(limit, Box::pin(call)).await {
-        Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded(format!("{address} did not answer within {} ms", limit.as_millis()))),
-    }
+    let client = |channel| ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES);
+    call_on(address, limit, message, |channel, request| send(client(channel), request)).await
+}
+
+/// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that answers it.
+pub(crate) async fn activity(address: &str, all_nodes: bool, limit: Duration) -> Result<ActivityResponse, Status> {
+    let send = |channel, request| async move { MonitorClient::new(channel).activity(request).await };
+    call_on(address, limit, ActivityRequest { all_nodes }, send).await
 }
 
 /// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.

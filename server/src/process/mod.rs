@@ -1,12 +1,14 @@
 //! Operating system support for the long-running commands, `calamus serve` and `calamus dev`.
 //!
 //! ```text
+//! log       the form and the filter of the log
 //! output    stdout and stderr that never block the caller
 //! parent    exit together with the parent process
 //! restart   automatic restart after the consensus has stopped
 //! signals   shutdown signals and ignored signals
 //! ```
 
+pub(crate) mod log;
 pub(crate) mod output;
 pub mod parent;
 pub(crate) mod restart;

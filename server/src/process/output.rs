@@ -8,6 +8,7 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -34,6 +35,7 @@ const FINISH: Duration = Duration::from_secs(5);
 
 static STDOUT: OnceLock<Arc<LineWriter>> = OnceLock::new();
 static STDERR: OnceLock<Arc<LineWriter>> = OnceLock::new();
+static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// Formats the notice about lost lines from their count and the reason, without a trailing newline.
 pub type Notice = fn(u64, &str) -> String;
@@ -75,6 +77,7 @@ pub fn say(line: &str) {
 
 /// Writes a line to stderr and ignores errors.
 pub fn complain(line: &str) {
+    let line = if IS_JSON.load(Ordering::Relaxed) { &log_line("ERROR", line) } else { line };
     let _ = Log.write_all(format!("{line}\n").as_bytes());
 }
 
@@ -102,10 +105,25 @@ impl Write for Log {
     }
 }
 
+/// From now on, all lines on stderr are JSON, like those of the log.
+pub(crate) fn use_json() {
+    IS_JSON.store(true, Ordering::Relaxed);
+}
+
 fn log_notice(lost: u64, why: &str) -> String {
-    let mut now = String::new();
+    log_line("WARN", &format!("{lost} lines of this log are lost here: {why}"))
+}
+
+/// A line in the form of the log, for what cannot pass through `tracing`.
+fn log_line(level: &str, message: &str) -> String {
+    let (mut now, target) = (String::new(), module_path!());
     let _ = SystemTime.format_time(&mut Writer::new(&mut now));
-    format!("{now}  WARN {}: {lost} lines of this log are lost here: {why}", module_path!())
+    match IS_JSON.load(Ordering::Relaxed) {
+        true => {
+            serde_json::json!({ "timestamp": now, "level": level, "target": target, "message": message }).to_string()
+        }
+        false => format!("{now} {level:>5} {target}: {message}"),
+    }
 }
 
 /// A standard stream that bypasses the standard library's lock, which a blocked write would hold indefinitely.

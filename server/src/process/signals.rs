@@ -5,12 +5,15 @@
 //! | SIGTERM, SIGINT | transfer leadership, write a checkpoint, exit with code 0 |
 //! | SIGUSR1 | the same without the transfer, which would only add writes when the whole cluster shuts down |
 //! | a second shutdown signal | exit immediately, as on power loss |
-//! | SIGHUP | ignored; a closed terminal or a habitual `reload` sends it |
+//! | SIGHUP | reload the configuration file (`crate::reload`) |
 //! | SIGUSR2 | ignored; other servers use it to reopen their logs |
 //! | SIGXFSZ | ignored; the write that exceeds `ulimit -f` also fails, and is handled as a disk failure |
 
+use std::sync::Arc;
+
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
 
 use crate::failure::Failure;
 
@@ -19,7 +22,7 @@ pub fn take(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::resource_limit("cannot install signal handlers", error))
 }
 
-/// The signals that would terminate the process by default, and are ignored instead.
+/// The signals that would terminate the process by default, and must not.
 pub struct Harmless {
     hangup: Signal,
     user2: Signal,
@@ -48,6 +51,8 @@ pub struct ShutdownSignals {
     interrupt: Signal,
     no_hand_over: Signal,
     harmless: Harmless,
+    /// Notified for each SIGHUP.
+    pub(crate) reload: Arc<Notify>,
     /// Whether a shutdown signal has arrived.
     pub received: bool,
 }
@@ -57,7 +62,14 @@ impl ShutdownSignals {
     pub fn new() -> Result<ShutdownSignals, Failure> {
         let (terminate, interrupt) = (take(SignalKind::terminate())?, take(SignalKind::interrupt())?);
         let no_hand_over = take(SignalKind::user_defined1())?;
-        Ok(ShutdownSignals { terminate, interrupt, no_hand_over, harmless: Harmless::new()?, received: false })
+        Ok(ShutdownSignals {
+            terminate,
+            interrupt,
+            no_hand_over,
+            harmless: Harmless::new()?,
+            reload: Arc::default(),
+            received: false,
+        })
     }
 
     /// Waits for the next shutdown signal. Returns whether the node should transfer leadership.
@@ -67,9 +79,10 @@ impl ShutdownSignals {
                 _ = self.terminate.recv() => break true,
                 _ = self.interrupt.recv() => break true,
                 _ = self.no_hand_over.recv() => break false,
-                signal = self.harmless.next() => {
-                    tracing::info!(signal, "this signal has no effect: there is nothing to reload; SIGTERM stops the node");
-                }
+                signal = self.harmless.next() => match signal {
+                    "SIGHUP" => self.reload.notify_one(),
+                    _ => tracing::info!(signal, "this signal has no effect: SIGHUP reloads, and SIGTERM stops the node"),
+                },
             }
         };
         self.received = true;

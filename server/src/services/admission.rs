@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use calamus_disk::ids::ClusterId;
 use calamus_proto::CLUSTER_METADATA;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::node::service::CertifiedName;
@@ -24,12 +23,14 @@ use tower::Service;
 
 use super::bodies::{Admitted, RequestBody, ResponseBody};
 use super::connections::{Connection, InFlight};
-use super::handshake::cut_soon;
+use super::handshake::{Origin, cut_soon};
 use super::limits::Limits;
 use super::status::{self, of_txn_error};
 use crate::access::caller::Who;
 use crate::access::calls::{Call, Need};
 use crate::access::{Access, Caller};
+use crate::monitor::Monitor;
+use crate::monitor::calls::{Calls, Ending, StreamMeter};
 
 /// The path prefix of all services for clients and operators. Their calls get the cluster id check.
 const PUBLIC_SERVICES: &str = "/calamus.v1.";
@@ -46,11 +47,16 @@ struct Gate {
     cluster: String,
     access: Arc<Access>,
     limits: Arc<Limits>,
+    calls: Arc<Calls>,
 }
 
 impl<S> Admission<S> {
-    pub fn new(cluster: ClusterId, access: Arc<Access>, limits: Arc<Limits>, inner: S) -> Self {
-        Self { inner, gate: Arc::new(Gate { cluster: cluster.to_string(), access, limits }) }
+    pub fn new(monitor: &Monitor, limits: Arc<Limits>, inner: S) -> Self {
+        let cluster = monitor.node.engine().identity().cluster_id.to_string();
+        Self {
+            inner,
+            gate: Arc::new(Gate { cluster, access: monitor.access.clone(), limits, calls: monitor.calls.clone() }),
+        }
     }
 }
 
@@ -58,9 +64,12 @@ impl Gate {
     fn admit(&self, request: &Request<Body>) -> Result<Admitted, Status> {
         let call =
             Call::find(request.uri().path()).ok_or_else(|| Status::unimplemented("this node has no such call"))?;
-        let connection = request.extensions().get::<Arc<Connection>>().expect("the server adds the connection");
-        let (origin, in_flight) =
-            (connection.origin.get().expect("the handshake is over"), InFlight::begin(connection));
+        self.check(call, request).inspect_err(|rejection| self.calls.count(call, Ending::of(rejection.code())))
+    }
+
+    fn check(&self, call: &'static Call, request: &Request<Body>) -> Result<Admitted, Status> {
+        let (connection, origin) = origin_of(request);
+        let in_flight = InFlight::begin(connection);
         let caller = Caller::admit(&self.access, (origin.address, &origin.proof), call, request.headers());
         let caller = caller.map_err(|error| {
             if call.need == Need::Node {
@@ -83,8 +92,34 @@ impl Gate {
         }
         let ticket = (!is_peer).then(|| self.limits.admit(origin, &caller, call.is_stream)).transpose();
         let ticket = ticket.map_err(|error| of_txn_error(&caller.refuse(error)))?;
-        Ok(Admitted { call, caller, ticket, _in_flight: in_flight })
+        let timer = self.calls.begin(call, caller.who(), origin.address);
+        Ok(Admitted { call, caller, ticket, timer, _in_flight: in_flight })
     }
+
+    /// Gives the handler what it needs of the admission, and counts the bytes of the request.
+    fn prepare(&self, mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
+        if admitted.caller.is_active() {
+            request.extensions_mut().insert(admitted.caller.clone());
+        }
+        if let Who::Node(Some(name)) = admitted.caller.who() {
+            request.extensions_mut().insert(CertifiedName(name.clone()));
+        }
+        if admitted.call.is_stream {
+            let meter = StreamMeter { calls: self.calls.clone(), from: origin_of(&request).1.address };
+            request.extensions_mut().insert(meter);
+        }
+        let Some(ticket) = &admitted.ticket else { return request };
+        if admitted.call.is_stream {
+            request.extensions_mut().insert(ticket.clone());
+        }
+        request.map(|body| Body::new(RequestBody { body, ticket: ticket.clone(), caller: admitted.caller.clone() }))
+    }
+}
+
+/// The connection on which a request came.
+pub fn origin_of<B>(request: &Request<B>) -> (&Arc<Connection>, &Origin) {
+    let connection = request.extensions().get::<Arc<Connection>>().expect("the server adds the connection");
+    (connection, connection.origin.get().expect("the handshake is over"))
 }
 
 /// Returns the rejection for a call that names another cluster.
@@ -108,21 +143,6 @@ fn overloaded() -> Status {
     ))
 }
 
-/// Gives the handler what it needs of the admission, and counts the bytes of the request.
-fn prepare(mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
-    if admitted.caller.is_active() {
-        request.extensions_mut().insert(admitted.caller.clone());
-    }
-    if let Who::Node(Some(name)) = admitted.caller.who() {
-        request.extensions_mut().insert(CertifiedName(name.clone()));
-    }
-    let Some(ticket) = &admitted.ticket else { return request };
-    if admitted.call.is_stream {
-        request.extensions_mut().insert(ticket.clone());
-    }
-    request.map(|body| Body::new(RequestBody { body, ticket: ticket.clone(), caller: admitted.caller.clone() }))
-}
-
 impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for Admission<S> {
     type Response = Response<ResponseBody>;
     type Error = S::Error;
@@ -134,7 +154,7 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
         let admitted = self.gate.admit(&request);
-        let work = admitted.as_ref().ok().map(|admitted| self.inner.call(prepare(request, admitted)));
+        let work = admitted.as_ref().ok().map(|admitted| self.inner.call(self.gate.prepare(request, admitted)));
         ResponseFuture { work, admitted: Some(admitted) }
     }
 }
@@ -166,6 +186,7 @@ impl<F: Future<Output = Result<Response<Body>, E>>, E> Future for ResponseFuture
 
 #[cfg(test)]
 mod tests {
+    use calamus_disk::ids::ClusterId;
     use calamus_proto::v1::error_detail::OutcomeClass;
 
     use super::*;

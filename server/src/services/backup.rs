@@ -25,7 +25,7 @@ use crate::access::Caller;
 use crate::backup::describe;
 use crate::backup::error::RunError;
 use crate::backup::runs::{Run, Runs, work};
-use crate::backup::targets::{PlaceUrl, Targets};
+use crate::backup::targets::{CurrentTargets, PlaceUrl, Targets};
 use crate::peer::clock;
 
 /// The capacity of the channel to a client.
@@ -38,13 +38,13 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(5);
 /// The `Backup` service of one node.
 pub struct BackupService {
     node: Node,
-    targets: Targets,
+    targets: CurrentTargets,
     runs: Runs,
 }
 
 impl BackupService {
     /// Creates the service for `node`.
-    pub fn new(node: Node, targets: Targets, runs: Runs) -> BackupService {
+    pub fn new(node: Node, targets: CurrentTargets, runs: Runs) -> BackupService {
         BackupService { node, targets, runs }
     }
 }
@@ -64,8 +64,8 @@ impl Backup for BackupService {
         Caller::of(&request).about(|| format!("{:?} to {:?}", request.get_ref().kind(), request.get_ref().target));
         let request = request.into_inner();
         let (sender, receiver) = mpsc::channel(EVENTS);
-        let (engine, targets) = (self.node.engine().clone(), self.targets.clone());
-        self.targets.place(&request.target).map_err(|error| of_run_error(&error))?;
+        let (engine, targets) = (self.node.engine().clone(), self.targets.borrow().clone());
+        targets.place(&request.target).map_err(|error| of_run_error(&error))?;
         let client = sender.clone();
         let begun = self.runs.begin(&request.target, request.kind(), move || client.is_closed());
         let run = begun.map_err(|error| of_run_error(&error))?;
@@ -75,13 +75,13 @@ impl Backup for BackupService {
 
     async fn list(&self, request: Request<ListBackupsRequest>) -> Result<Response<ListBackupsResponse>, Status> {
         Caller::of(&request).about(|| request.get_ref().target.clone());
-        let (targets, target) = (self.targets.clone(), request.into_inner().target);
+        let (targets, target) = (self.targets.borrow().clone(), request.into_inner().target);
         let found = blocking(move || Ok(describe::catalog(&targets.open(&target, None)?.list()?))).await?;
         Ok(Response::new(found))
     }
 
     async fn status(&self, _: Request<BackupStatusRequest>) -> Result<Response<BackupStatusResponse>, Status> {
-        let targets = self.targets.clone();
+        let targets = self.targets.borrow().clone();
         let statuses = move || Ok(targets.iter().map(|(name, url)| status_of(&targets, name, url)).collect());
         let targets = blocking(statuses).await?;
         let (running, last) = (self.runs.now(), self.runs.last());

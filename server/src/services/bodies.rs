@@ -20,6 +20,7 @@ use super::limits::Ticket;
 use super::status::of_txn_error;
 use crate::access::Caller;
 use crate::access::calls::Call;
+use crate::monitor::calls::{CallTimer, Ending};
 
 /// What a call holds from its admission to the end of its answer.
 pub struct Admitted {
@@ -27,12 +28,14 @@ pub struct Admitted {
     pub caller: Caller,
     /// `None` for a node.
     pub ticket: Option<Arc<Ticket>>,
+    pub timer: Option<CallTimer>,
     pub _in_flight: InFlight,
 }
 
 impl Admitted {
     /// Takes over the handler's response. A call that has failed has its status in the headers.
-    pub fn answer(self, response: Response<Body>) -> Response<ResponseBody> {
+    pub fn answer(mut self, response: Response<Body>) -> Response<ResponseBody> {
+        self.note_status(response.headers());
         if self.call.is_audited {
             match Status::from_header_map(response.headers()) {
                 None if self.call.is_stream => self.caller.record_start(),
@@ -40,6 +43,15 @@ impl Admitted {
             }
         }
         response.map(|body| ResponseBody { body, admitted: Some(self), changed: None })
+    }
+
+    /// Tells the timer how the call has ended, if these headers or trailers say so.
+    fn note_status(&mut self, headers: &HeaderMap) {
+        if let Some(timer) = &mut self.timer
+            && let Some(code) = headers.get(Status::GRPC_STATUS)
+        {
+            timer.ending = Ending::of(Code::from_bytes(code.as_bytes()));
+        }
     }
 
     fn finish(&self, status: Option<Status>) {
@@ -107,6 +119,12 @@ pub struct ResponseBody {
     changed: Option<Pin<Box<OwnedNotified>>>,
 }
 
+impl From<Body> for ResponseBody {
+    fn from(body: Body) -> ResponseBody {
+        ResponseBody { body, ..ResponseBody::default() }
+    }
+}
+
 impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Status;
@@ -120,6 +138,7 @@ impl HttpBody for ResponseBody {
             Poll::Ready(Some(frame)) => match frame.into_data() {
                 Ok(message) => admitted.pass(message).map(|message| Poll::Ready(Some(Ok(Frame::data(message))))),
                 Err(trailers) => {
+                    trailers.trailers_ref().inspect(|trailers| admitted.note_status(trailers));
                     if admitted.call.is_audited {
                         admitted.finish(trailers.trailers_ref().and_then(Status::from_header_map));
                     }
@@ -135,7 +154,9 @@ impl HttpBody for ResponseBody {
         passed.unwrap_or_else(|error| {
             *body = Body::empty();
             let mut trailers = HeaderMap::new();
-            Poll::Ready(Some(of_txn_error(&error).add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+            let added = of_txn_error(&error).add_header(&mut trailers);
+            admitted.note_status(&trailers);
+            Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
         })
     }
 

@@ -21,6 +21,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::access::caller::Who;
 use crate::access::{Access, Caller};
 use crate::backup::schedule;
+use crate::backup::targets::CurrentTargets;
 use crate::peer::{self, FORWARDED_METADATA, mark_forwarded};
 use crate::seeding::{PreferredSource, SeedPreference};
 use crate::services::status::{of_node_error, of_txn_error, with_detail};
@@ -30,7 +31,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each status of all members opens a connection to every one of them, and any user may ask for it.
-static SURVEYS: Semaphore = Semaphore::const_new(32);
+pub(super) static SURVEYS: Semaphore = Semaphore::const_new(32);
 
 /// The timeout for a forwarded call, slightly longer than the leader's own timeout for a membership change.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
@@ -40,6 +41,7 @@ pub struct ClusterService {
     /// Stores the preferred seeding source.
     pub wishes: SeedPreference,
     pub access: Arc<Access>,
+    pub targets: CurrentTargets,
 }
 
 /// Calls `Node::$call` locally, and forwards the request if another node is the leader.
@@ -126,7 +128,8 @@ fn forward_failed(leader: &str, error: Status) -> Status {
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let _survey = if request.get_ref().all_nodes { SURVEYS.acquire().await.ok() } else { None };
-        let node = NodeStatus { security: Some(self.access.status()), ..self.node.status() };
+        let backup_care = schedule::care::all(self.node.engine(), &self.targets.borrow());
+        let node = NodeStatus { security: Some(self.access.status()), backup_care, ..self.node.status() };
         let is_seeding = node.seeding.is_some() && node.role() == Role::Outside;
         let members = match request.get_ref().all_nodes {
             false => Vec::new(),

@@ -212,6 +212,10 @@ impl Connections {
         found
     }
 
+    pub fn count(&self) -> usize {
+        self.open.lock().by_id.len()
+    }
+
     /// All open connections.
     pub fn all(&self) -> Vec<Arc<Connection>> {
         self.open.lock().by_id.values().cloned().collect()

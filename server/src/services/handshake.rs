@@ -1,6 +1,6 @@
-//! From an accepted socket to a connection that HTTP/2 can serve: the limit of its address, TLS, and the time for both.
+//! From an accepted socket to a connection that HTTP can serve: the limit of its address, TLS, and the time for both.
 //!
-//! The first byte tells TLS from plain HTTP/2. A node that requires TLS serves plain connections too, but only to
+//! The first byte tells TLS from plain HTTP. A node that requires TLS serves plain connections too, but only to
 //! answer health checks and to say why it refuses everything else.
 
 use std::collections::HashMap;
@@ -91,7 +91,7 @@ impl Handshakes {
         }
         let (mut transport, chain) = self.secure(socket).await?;
         let mut greeting = Vec::with_capacity(GREETING.len());
-        // On anything else, the HTTP/2 server answers with its own error.
+        // Anything else is HTTP/1.1, or gets the error of that server.
         while greeting.len() < GREETING.len() && GREETING.starts_with(&greeting) {
             if transport.read_buf(&mut greeting).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,4 +1,4 @@
-//! The health of a node, as `grpc.health.v1` reports it.
+//! The health of a node, as `grpc.health.v1` and `/readyz` report it.
 //!
 //! SERVING means that this node can get a write committed and serve a linearizable read: it is a member and reaches a
 //! leader that has a quorum. The node probes this continuously, because neither a leader nor its followers would
@@ -8,15 +8,17 @@
 //! Supervisors that kill unhealthy processes should check [`LIVENESS`] instead: a restart does not restore a quorum.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_replication::Node;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// The full names of the services whose health is reported, and "" for the node as a whole.
-const HEALTH_NAMES: [&str; 7] = [
+const HEALTH_NAMES: [&str; 8] = [
     "",
     "calamus.v1.Kv",
     "calamus.v1.Ranges",
@@ -24,10 +26,13 @@ const HEALTH_NAMES: [&str; 7] = [
     "calamus.v1.Cluster",
     "calamus.v1.Backup",
     "calamus.v1.Auth",
+    "calamus.v1.Monitor",
 ];
 
 /// SERVING as long as the process answers.
 const LIVENESS: &str = "liveness";
+
+const CUT_OFF: &str = "this node reaches no leader with a quorum, so it cannot take writes; local reads work";
 
 /// The time without a leader that still counts as an ordinary election, in maximum election timeouts.
 const GRACE: u32 = 3;
@@ -36,20 +41,27 @@ const GRACE: u32 = 3;
 #[derive(Clone)]
 pub struct Health {
     reporter: HealthReporter,
+    not_ready: Arc<Mutex<Option<String>>>,
 }
 
 impl Health {
     /// Starts as NOT_SERVING.
-    pub(super) async fn new(reporter: HealthReporter) -> Health {
+    pub(super) async fn new(reporter: HealthReporter, not_ready: Arc<Mutex<Option<String>>>) -> Health {
         reporter.set_service_status(LIVENESS, ServingStatus::Serving).await;
-        let health = Health { reporter };
-        health.set(false).await;
+        let health = Health { reporter, not_ready };
+        health.report(Some("this node has not caught up with a leader since it started")).await;
         health
     }
 
     /// Sets whether the node is ready to serve. Every call notifies the clients that watch the health.
     pub async fn set(&self, ready: bool) {
-        let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+        self.report((!ready).then_some("this node is not serving")).await;
+    }
+
+    /// As [`Self::set`], with the reason why the node is not ready.
+    pub(crate) async fn report(&self, not_ready: Option<&str>) {
+        *self.not_ready.lock() = not_ready.map(str::to_owned);
+        let status = if not_ready.is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
         for name in HEALTH_NAMES {
             self.reporter.set_service_status(name, status).await;
         }
@@ -67,7 +79,7 @@ impl Health {
                 } else {
                     tracing::warn!("no leader with a quorum is reachable: health is NOT_SERVING; local reads work");
                 }
-                self.set(serves).await;
+                self.report((!serves).then_some(CUT_OFF)).await;
             }
         }
     }

@@ -4,9 +4,10 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_server::{Kv, KvServer};
 use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
-    CloseSessionRequest, CloseSessionResponse, Consistency, GetRequest, GetResponse, ListTreesRequest,
-    ListTreesResponse, OpenSessionRequest, OpenSessionResponse, Range, ResolveRequest, ResolveResponse, ScanRequest,
-    SplitRequest, SplitResponse, TreeInfo, TxnRequest, TxnResponse, TxnStreamRequest, TxnStreamResponse,
+    CloseSessionRequest, CloseSessionResponse, Consistency, DescribeTreesRequest, DescribeTreesResponse, GetRequest,
+    GetResponse, ListTreesRequest, ListTreesResponse, OpenSessionRequest, OpenSessionResponse, Range, ResolveRequest,
+    ResolveResponse, ScanRequest, SplitRequest, SplitResponse, TreeDescription, TreeInfo, TxnRequest, TxnResponse,
+    TxnStreamRequest, TxnStreamResponse,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -21,6 +22,7 @@ use crate::config::faults;
 use crate::services::status::of_txn_error;
 
 pub const PATH_PREFIX: &str = "/calamus.v1.Kv/";
+const PAGE: u64 = calamus_engine::tree::page::PAGE_BYTES as u64;
 
 #[derive(Clone)]
 pub struct KvService {
@@ -78,7 +80,16 @@ impl Kv for KvService {
     }
 
     async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
-        reply(self.trees(&Caller::of(&request), request.into_inner()).await)
+        let described = self.trees(&Caller::of(&request), request.into_inner()).await;
+        reply(described.map(|DescribeTreesResponse { trees, read_point }| {
+            let info =
+                |tree: TreeDescription| TreeInfo { name: tree.name, entries: tree.entries, pages: tree.bytes / PAGE };
+            ListTreesResponse { trees: trees.into_iter().map(info).collect(), read_point }
+        }))
+    }
+
+    async fn describe_trees(&self, request: Request<DescribeTreesRequest>) -> Reply<DescribeTreesResponse> {
+        reply(self.trees(&Caller::of(&request), request.into_inner().list.unwrap_or_default()).await)
     }
 }
 
@@ -125,24 +136,29 @@ impl KvService {
     }
 
     /// A user sees the trees that a grant concerns, and the sizes of those that it may read whole.
-    async fn trees(&self, caller: &Caller, request: ListTreesRequest) -> Result<ListTreesResponse, TxnError> {
+    async fn trees(&self, caller: &Caller, request: ListTreesRequest) -> Result<DescribeTreesResponse, TxnError> {
         let seen = request.at_least.unwrap_or_default();
         let (txn, read_point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
         // The number of trees is unbounded, so list them in the read pool.
         let listed = read_pool::run(move || txn.trees()).await?;
-        let mut trees: Vec<TreeInfo> = listed
+        let mut trees: Vec<_> = listed
             .map_err(scan::read_failed)?
             .into_iter()
             .filter(|(name, _)| request.include_system || !name.starts_with('$'))
-            .map(|(name, state)| TreeInfo { name, entries: state.entries, pages: state.pages })
+            .map(|(name, state)| TreeDescription {
+                name,
+                entries: state.entries,
+                bytes: state.pages * PAGE,
+                depth: state.height.into(),
+            })
             .collect();
         caller.with_user(|user| {
             let Some((_, rights)) = user else { return };
             trees.retain(|tree| rights.knows_tree(&tree.name));
             for tree in trees.iter_mut().filter(|tree| rights.range(Action::Read, &tree.name, None).is_err()) {
-                (tree.entries, tree.pages) = (0, 0);
+                (tree.entries, tree.bytes, tree.depth) = (0, 0, 0);
             }
         })?;
-        Ok(ListTreesResponse { trees, read_point: Some(read_point) })
+        Ok(DescribeTreesResponse { trees, read_point: Some(read_point) })
     }
 }

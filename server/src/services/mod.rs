@@ -1,6 +1,6 @@
 //! The gRPC services of a node, all served on one port.
 //!
-//! A connection passes `connections.rs` and `handshake.rs`. A request passes `admission.rs`, then `shortcut.rs` (for `Kv`)
+//! A connection passes `connections.rs` and `handshake.rs`. A request passes `crate::web` and `admission.rs`, then `shortcut.rs` (for `Kv`)
 //! or the router, and then the file of its service, which calls [`Node`]. [`status`] converts errors.
 //!
 //! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Watch` and `Backup` to 4 MiB. The transport
@@ -26,7 +26,7 @@
 pub(crate) mod admission;
 mod auth;
 mod backup;
-mod bodies;
+pub(crate) mod bodies;
 mod cluster;
 pub(crate) mod connections;
 mod get;
@@ -34,6 +34,7 @@ pub(crate) mod handshake;
 mod health;
 mod kv;
 pub(crate) mod limits;
+mod monitor;
 mod permitted;
 mod read_pool;
 mod scan;
@@ -49,6 +50,7 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::auth_server::AuthServer;
 use calamus_proto::v1::backup_server::BackupServer;
 use calamus_proto::v1::cluster_server::ClusterServer;
+use calamus_proto::v1::monitor_server::MonitorServer;
 use calamus_proto::v1::ranges_server::RangesServer;
 use calamus_proto::v1::watch_server::WatchServer;
 use calamus_replication::Node;
@@ -57,8 +59,8 @@ use tonic::service::Routes;
 use crate::access::Access;
 use crate::backup::runs::Runs;
 use crate::backup::targets::Targets;
+use crate::monitor::Monitor;
 use crate::seeding::SeedPreference;
-use crate::watch::Watches;
 pub use health::Health;
 
 /// Builds all services of `node`, and the handle that sets their health. Health starts as NOT_SERVING. The
@@ -69,18 +71,16 @@ pub async fn routes(
     runs: Runs,
     wishes: SeedPreference,
 ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
-    routes_with(node, &Access::plain(node), targets, runs, wishes).await
+    routes_with(&Monitor::new(node, &Access::plain(node), targets.fixed(), runs, || 0), wishes).await
 }
 
 pub(crate) async fn routes_with(
-    node: &Node,
-    access: &Arc<Access>,
-    targets: Targets,
-    runs: Runs,
+    monitor: &Arc<Monitor>,
     wishes: SeedPreference,
 ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
+    let Monitor { node, access, targets, runs, watches, not_ready, .. } = &**monitor;
     let (reporter, health_server) = tonic_health::server::health_reporter();
-    let health = Health::new(reporter).await;
+    let health = Health::new(reporter, not_ready.clone()).await;
     let described = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(calamus_proto::FILE_DESCRIPTOR_SET)
@@ -89,12 +89,14 @@ pub(crate) async fn routes_with(
     // Many tools still use only the v1alpha reflection protocol.
     let (reflection, reflection_alpha) = (described().build_v1()?, described().build_v1alpha()?);
     let ranges = RangesServer::new(kv::KvService { node: node.clone() });
-    let cluster = ClusterServer::new(cluster::ClusterService { node: node.clone(), wishes, access: access.clone() })
+    let cluster =
+        cluster::ClusterService { node: node.clone(), wishes, access: access.clone(), targets: targets.clone() };
+    let cluster = ClusterServer::new(cluster)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let backup = BackupServer::new(backup::BackupService::new(node.clone(), targets, runs))
+    let backup = BackupServer::new(backup::BackupService::new(node.clone(), targets.clone(), runs.clone()))
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let watch = WatchServer::new(Watches::new(node.clone())).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let watch = WatchServer::new(watches.clone()).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let routes = kv::server(node)
         .map(Routes::new)
         .unwrap_or_default()
@@ -103,6 +105,7 @@ pub(crate) async fn routes_with(
         .add_service(cluster)
         .add_service(backup)
         .add_service(AuthServer::new(auth::AuthService { node: node.clone(), access: access.clone() }))
+        .add_service(MonitorServer::new(monitor::MonitorService(monitor.clone())))
         .add_service(node.raft_server())
         .add_service(health_server)
         .add_service(reflection)

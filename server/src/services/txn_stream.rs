@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
 use calamus_proto::STREAM_SLOTS;
 use calamus_proto::v1::{
@@ -24,12 +25,14 @@ use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::limits::{HeldAnswer, Ticket};
 use super::{get, permitted, status};
 use crate::access::Caller;
+use crate::access::calls::Call;
 use crate::access::rights::{Action, Rights};
+use crate::monitor::calls::{Ending, StreamMeter};
 
 /// The size limit of a message that has several answers.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -41,12 +44,13 @@ const YIELD_EVERY: usize = 128;
 
 /// Starts the task that serves a stream, and returns its answers.
 pub fn start(node: Node, request: Request<Streaming<TxnStreamRequest>>) -> BoxStream<TxnStreamResponse> {
-    let (caller, ticket) = (Caller::of(&request), request.extensions().get::<Arc<Ticket>>().cloned());
+    let (ticket, meter) = (request.extensions().get().cloned(), request.extensions().get().cloned());
+    let owner = StreamOwner { caller: Caller::of(&request), ticket, meter };
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         tokio::select! {
             () = responses.closed() => {}
-            served = serve(&node, &caller, ticket.as_deref(), request.into_inner(), &responses) => {
+            served = serve(&node, &owner, request.into_inner(), &responses) => {
                 if let Err(status) = served {
                     let _ = responses.send(Err(status)).await;
                 }
@@ -56,14 +60,20 @@ pub fn start(node: Node, request: Request<Streaming<TxnStreamRequest>>) -> BoxSt
     Box::pin(ReceiverStream::new(stream))
 }
 
+/// The client of a stream, as the admission has seen it.
+struct StreamOwner {
+    caller: Caller,
+    ticket: Option<Arc<Ticket>>,
+    meter: Option<StreamMeter>,
+}
+
 async fn serve(
     node: &Node,
-    caller: &Caller,
-    ticket: Option<&Ticket>,
+    owner: &StreamOwner,
     mut requests: Streaming<TxnStreamRequest>,
     responses: &mpsc::Sender<Result<TxnStreamResponse, Status>>,
 ) -> Result<(), Status> {
-    let large_values = Semaphore::new(LARGE_VALUES);
+    let (caller, ticket, large_values) = (&owner.caller, owner.ticket.as_deref(), Semaphore::new(LARGE_VALUES));
     // A call passes through these three in order.
     let (mut waiting, mut running, mut finished) =
         (VecDeque::<WaitingCall>::new(), FuturesUnordered::new(), VecDeque::new());
@@ -75,7 +85,7 @@ async fn serve(
             let slots = call.call.request.as_ref().map_or(1, stream_call::Request::slots);
             taken_slots += slots;
             // tokio's own budget would cut a batch of answers into small messages.
-            running.push(tokio::task::unconstrained(run(node, (caller, ticket), call, slots, &large_values)));
+            running.push(tokio::task::unconstrained(run(node, owner, call, slots, &large_values)));
         }
         tokio::select! {
             // Collect all answers that are ready before sending any.
@@ -97,7 +107,9 @@ async fn serve(
             message = requests.message(), if end.is_none() && taken_slots < STREAM_SLOTS => match message {
                 Ok(Some(message)) if message.calls.len() > STREAM_SLOTS => end = Some(Err(too_many(message.calls.len()))),
                 Ok(Some(message)) => {
-                    waiting = message.calls.into_iter().map(|call| WaitingCall { bytes: call.encoded_len(), call, refusal: None }).collect();
+                    let arrived = owner.meter.as_ref().and_then(|meter| meter.calls.now());
+                    let wait = |call: StreamCall| WaitingCall { bytes: call.encoded_len(), call, arrived, refusal: None };
+                    waiting = message.calls.into_iter().map(wait).collect();
                     unanswered_bytes += waiting.iter().map(|call| call.bytes).sum::<usize>();
                     if let Some(Err(error)) = ticket.map(|ticket| ticket.keep(unanswered_bytes)) {
                         let refusal = Arc::new(caller.refuse(error));
@@ -115,6 +127,7 @@ struct WaitingCall {
     call: StreamCall,
     /// The size of its request.
     bytes: usize,
+    arrived: Option<Instant>,
     /// The limit that its client had reached when it arrived.
     refusal: Option<Arc<TxnError>>,
 }
@@ -131,12 +144,13 @@ struct FinishedCall<'a> {
 
 async fn run<'a>(
     node: &Node,
-    (caller, ticket): (&Caller, Option<&Ticket>),
-    WaitingCall { call, bytes, refusal }: WaitingCall,
+    StreamOwner { caller, ticket, meter }: &StreamOwner,
+    WaitingCall { call, bytes, arrived, refusal }: WaitingCall,
     slots: usize,
     large_values: &'a Semaphore,
 ) -> FinishedCall<'a> {
     let (mut large_value, mut held) = (None, None);
+    let method = if matches!(call.request, Some(stream_call::Request::Get(_))) { Call::get() } else { Call::txn() };
     let in_session = matches!(&call.request, Some(stream_call::Request::Txn(txn)) if txn.session.is_some());
     let admitted = refusal.map_or_else(|| caller.check_token_time(), |error| Err(Arc::unwrap_or_clone(error)));
     let result = match admitted.map(|()| call.request) {
@@ -156,11 +170,16 @@ async fn run<'a>(
     let result = result.and_then(|answer| {
         let is_final = in_session || matches!(&answer, stream_answer::Result::Txn(done) if done.txn_id != 0);
         held = ticket
+            .as_ref()
             .map_or(Ok(None), |ticket| ticket.hold(answer.encoded_len(), !is_final))
             .map_err(|error| caller.refuse(error))?;
         Ok(answer)
     });
     let result = result.unwrap_or_else(|error| stream_answer::Result::Error(status::in_stream(&error)));
+    if let (Some(meter), Some(arrived)) = (meter, arrived) {
+        let code = if let stream_answer::Result::Error(error) = &result { error.code.into() } else { Code::Ok };
+        meter.calls.end(method, (caller.who(), meter.from), arrived, Ending::of(code));
+    }
     FinishedCall {
         answer: StreamAnswer { number: call.number, result: Some(result) },
         slots,

@@ -1,11 +1,12 @@
 //! Watches: streams of committed changes, served by any node.
 //!
 //! ```text
-//! tip      a cache of the newest frames, decoded once for all watchers of this node
-//! stream   one watcher: catches up from the journal, then follows the tip
-//! filter   selects a watcher's changes and converts them to messages
-//! shared   a frame's batches, encoded once for all watchers with the same filter
-//! pace     makes watchers of batches pause under load, so that their messages are few and large
+//! tip         a cache of the newest frames, decoded once for all watchers of this node
+//! stream      one watcher: catches up from the journal, then follows the tip
+//! filter      selects a watcher's changes and converts them to messages
+//! shared      a frame's batches, encoded once for all watchers with the same filter
+//! pace        makes watchers of batches pause under load, so that their messages are few and large
+//! positions   how far each watcher has come, for the metrics
 //! ```
 //!
 //! Guarantees:
@@ -20,6 +21,7 @@
 
 mod filter;
 mod pace;
+mod positions;
 mod shared;
 mod stream;
 mod tip;

@@ -28,6 +28,7 @@ use tracing::warn;
 use super::READ_BYTES;
 use super::filter::Filter;
 use super::pace::Pace;
+use super::positions::{Passed, Positions};
 use super::shared::SharedFrame;
 use super::tip::{RingLookup, SharedTip, Tip, TipEnded, TipPosition};
 use crate::services::status::of_txn_error;
@@ -51,6 +52,7 @@ pub struct Watches {
     node: Node,
     tip: SharedTip,
     pace: Arc<Pace>,
+    positions: Arc<Positions>,
 }
 
 /// Where a watcher's messages go.
@@ -95,7 +97,16 @@ enum StreamEnd {
 impl Watches {
     /// Creates the watch service for `node`.
     pub fn new(node: Node) -> Watches {
-        Watches { node, tip: SharedTip::default(), pace: Arc::default() }
+        Watches { node, tip: SharedTip::default(), pace: Arc::default(), positions: Arc::default() }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.positions.count()
+    }
+
+    /// The number of applied transactions that the slowest watcher has not passed.
+    pub(crate) fn largest_lag(&self) -> u64 {
+        self.positions.oldest().map_or(0, |oldest| self.node.engine().applied().txn_id.0.saturating_sub(oldest))
     }
 
     /// Starts a watch. An unusable start position is reported within the stream.
@@ -139,8 +150,8 @@ impl Watches {
             0 => HEARTBEAT,
             millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
-        let (node, pace) = (self.node.clone(), self.pace.clone());
-        tokio::spawn(Watcher { node, filter: Arc::new(filter), tip, pace, heartbeat, outlet }.run(start));
+        let (node, pace, passed) = (self.node.clone(), self.pace.clone(), self.positions.register());
+        tokio::spawn(Watcher { node, filter: Arc::new(filter), tip, pace, passed, heartbeat, outlet }.run(start));
         Ok(())
     }
 }
@@ -160,6 +171,7 @@ struct Watcher {
     filter: Arc<Filter>,
     tip: Arc<Tip>,
     pace: Arc<Pace>,
+    passed: Passed,
     heartbeat: Duration,
     outlet: Outlet,
 }
@@ -197,6 +209,7 @@ impl Watcher {
         self.send(Event::Begin(begin)).await?;
         let mut beat = Instant::now() + self.heartbeat;
         loop {
+            self.passed.set(place.through().0);
             let (frames, before) = (self.next_frames(&mut place, &mut reached, beat).await?, last_sent);
             match &self.outlet {
                 Outlet::Single(_) => {

@@ -201,6 +201,20 @@ impl Backups {
         Ok(report)
     }
 
+    /// Like [`Self::verify`], for the chain that a restore of the newest state would read.
+    ///
+    /// # Errors
+    /// Fails if that chain is missing, damaged or unreadable, or if `on_progress` cancels.
+    pub fn verify_newest(&self, on_progress: OnProgress<'_>) -> Result<(), RestoreError> {
+        let catalog = self.list()?;
+        let chain = plan::select(&catalog, None, None)?;
+        let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
+        let mut tracker = start_of(&chain[0].manifest);
+        chain.iter().try_for_each(|backup| {
+            replay(&*self.store, &backup.manifest, &mut tracker, None, &mut meter, &mut |_| Ok(())).map(drop)
+        })
+    }
+
     /// Like [`Self::verify`], but also restores each chain into `scratch` and checks the result. `scratch` must not
     /// exist, and is removed afterwards.
     ///

@@ -34,6 +34,7 @@ use calamus_proto::v1::TxnResponse;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
+use super::times::Moments;
 use super::{Answer, Reply};
 use crate::consensus::{Consensus, Proposed, ReadIndexError};
 use crate::error::{TxnError, reason};
@@ -44,6 +45,7 @@ pub(super) struct InFlight {
     pub(super) number: BatchNumber,
     pub(super) term: Term,
     pub(super) bytes: usize,
+    pub(super) moments: Moments,
     pub(super) answers: Vec<(Reply, TxnResponse)>,
     pub(super) outcome: oneshot::Receiver<Proposed>,
 }

@@ -35,7 +35,11 @@ impl WorkerRig {
         let bytes = validate(&request, &self.worker.options.limits).unwrap();
         assert!(self.inbox.try_reserve(bytes));
         let (reply, mut answer) = oneshot::channel();
-        assert!(self.inbox.push(Waiting { request, term: None, bytes, reply }).is_ok());
+        assert!(
+            self.inbox
+                .push(Waiting { request, term: None, bytes, arrived: tokio::time::Instant::now(), reply })
+                .is_ok()
+        );
         let (mut cx, mut was_long) = (Context::from_waker(Waker::noop()), false);
         for _ in 0..1000 {
             while self.worker.advance(&mut cx) {}

@@ -32,11 +32,13 @@
 //! | `worker` | the event loop and its counters |
 //! | `stage` | one batch, from the queue to the proposal |
 //! | `chain` | batches in flight, and read-only answers that await confirmation |
+//! | `times` | the sizes and times of batches, and the line for a slow one |
 //! | `options` | settings |
 
 mod chain;
 mod options;
 mod stage;
+mod times;
 mod worker;
 
 #[cfg(test)]
@@ -87,6 +89,7 @@ use crate::consensus::{Consensus, Leadership};
 use crate::error::{TxnError, reason};
 
 pub use options::{MergerOptions, WallClock};
+pub use times::BatchTimes;
 pub use worker::MergerStats;
 
 /// The result that a client receives.
@@ -136,7 +139,8 @@ impl Merger {
         let bytes = validate(&request, &limits)?;
         self.check_leading(term)?;
         let timeout = self.timeout(&request);
-        let deadline = Instant::now() + timeout;
+        let arrived = Instant::now();
+        let deadline = arrived + timeout;
         read_ahead(&self.engine, &request, timeout).await?;
         if !self.inbox.try_reserve(bytes) {
             match timeout_at(deadline, self.inbox.reserve(bytes)).await {
@@ -146,7 +150,7 @@ impl Merger {
             }
         }
         let (reply, answer) = oneshot::channel();
-        self.inbox.push(Waiting { request, term, bytes, reply })?;
+        self.inbox.push(Waiting { request, term, bytes, arrived, reply })?;
         match timeout_at(deadline, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(TxnError::unknown(
@@ -223,6 +227,10 @@ impl Merger {
         self.counters.read()
     }
 
+    pub(crate) fn batch_times(&self) -> &BatchTimes {
+        &self.counters.times
+    }
+
     /// Stops the worker and waits until it has finished its current batch. Queued transactions fail as not committed,
     /// and those in flight as unknown.
     pub async fn stop(&self) {
@@ -282,8 +290,10 @@ struct Waiting {
     term: Option<Term>,
     /// The size reserved in the inbox.
     bytes: usize,
+    arrived: Instant,
     reply: Reply,
 }
+
 /// The queue between the clients and the worker, which takes all entries at once.
 ///
 /// A client reserves its bytes before it pushes, and the worker releases them after execution. The flags share the

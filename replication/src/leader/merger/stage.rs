@@ -10,8 +10,10 @@ use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{Outcome, TxnResponse};
 use prost::Message;
+use tokio::time::Instant;
 
 use super::chain::{BatchNumber, Held, InFlight};
+use super::times::Moments;
 use super::worker::Worker;
 use super::{Answer, Reply, Waiting, other_term};
 use crate::consensus::MANY_PAGES;
@@ -64,6 +66,7 @@ impl BatchTxn {
 /// The transactions of an open batch, in the order in which they ran.
 #[derive(Default)]
 pub(super) struct BatchAnswers {
+    began: Option<Instant>,
     ran: Vec<BatchTxn>,
     /// Bytes of the requests that were rejected or cancelled, and so do not depend on the batch.
     done_bytes: usize,
@@ -82,6 +85,13 @@ impl BatchAnswers {
 
     fn bytes(&self) -> usize {
         self.done_bytes + self.taken_bytes
+    }
+
+    /// The moments of a batch that is proposed now.
+    fn moments(&self) -> Moments {
+        let proposed = Instant::now();
+        let began = self.began.unwrap_or(proposed);
+        Moments { arrived: self.ran.first().map_or(began, |first| first.waiting.arrived), began, proposed }
     }
 }
 
@@ -133,7 +143,7 @@ impl Worker {
         batch.limit_record(self.options.record_bytes);
         self.sessions.begin_batch(&batch);
         self.shortage = Shortage::measure(self);
-        let mut answers = BatchAnswers::default();
+        let mut answers = BatchAnswers { began: Some(Instant::now()), ..BatchAnswers::default() };
         self.sessions.store_late(&mut batch);
         if std::mem::take(&mut self.expiry_due) {
             self.expire_sessions(&mut batch);
@@ -376,10 +386,10 @@ impl Worker {
         match staged {
             Ok(Some(staged)) => {
                 let number = self.chain.next_number();
-                let bytes = staged.payload.bytes().len();
+                let (bytes, moments) = (staged.payload.bytes().len(), answers.moments());
                 let outcome = self.consensus.propose(term, staged.payload);
                 let changed = self.hold_unchanged(Some(number), answers);
-                self.chain.push(InFlight { number, term, bytes, answers: changed, outcome });
+                self.chain.push(InFlight { number, term, bytes, moments, answers: changed, outcome });
                 self.counters.batches.add(1);
                 self.counters.record_bytes.add(bytes);
             }

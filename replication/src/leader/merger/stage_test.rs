@@ -138,7 +138,7 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
         outcomes.push(outcome);
         let later = worker.execute(
             &mut batch,
-            Waiting { request, term: None, bytes, reply },
+            Waiting { request, term: None, bytes, arrived: tokio::time::Instant::now(), reply },
             RunsOn::BlockingThread,
             &mut answers,
         );
@@ -178,7 +178,8 @@ async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
         let (reply, outcome) = oneshot::channel();
         assert!(inbox.try_reserve(bytes));
         worker.sessions.begin_batch(&batch);
-        let waiting = Waiting { request: request.clone(), term: None, bytes, reply };
+        let waiting =
+            Waiting { request: request.clone(), term: None, bytes, arrived: tokio::time::Instant::now(), reply };
         assert!(worker.execute(&mut batch, waiting, RunsOn::BlockingThread, &mut answers).is_none());
         (batch, answers, outcome)
     };

@@ -21,6 +21,7 @@ use tokio_stream::wrappers::WatchStream;
 use super::chain::{Chain, HeldAnswers, InFlight};
 use super::options::MergerOptions;
 use super::stage::{RunsOn, Shortage};
+use super::times::BatchTimes;
 use super::{Inbox, Reply, Waiting, consensus_stopped, stopping};
 use crate::consensus::{Consensus, Leadership, Proposed};
 use crate::error::{TxnError, reason};
@@ -295,6 +296,10 @@ impl Worker {
 
     /// Handles the outcome of a batch and answers its clients.
     fn decided(&mut self, batch: InFlight, outcome: Proposed) {
+        self.counters.times.record(batch.moments, batch.answers.len(), batch.bytes, || match outcome {
+            Proposed::Applied { log_id, .. } => self.consensus.sync_time(log_id),
+            _ => None,
+        });
         let error = match outcome {
             Proposed::Applied { void: false, .. } => {
                 self.chain.end_probation();
@@ -429,6 +434,7 @@ macro_rules! counters {
         #[derive(Default, Debug)]
         pub(super) struct Counters {
             $(pub(super) $name: Counter,)*
+            pub(super) times: BatchTimes,
         }
 
         impl Counters {

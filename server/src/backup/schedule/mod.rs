@@ -29,12 +29,16 @@
 //! | `record` | reads and updates the replicated record |
 //! | `due` | the table above, as functions |
 //! | `turn` | one backup, from its claim to its result |
+//! | `care` | test restores and expiry, in a second turn after a backup |
 
+pub(crate) mod care;
 mod due;
 pub mod record;
 mod turn;
 
+use std::collections::HashMap;
 use std::convert::Infallible;
+use std::path::Path;
 use std::time::Duration;
 
 use calamus_proto::v1::RunKind;
@@ -46,7 +50,7 @@ use self::due::{Claimant, OwnTurns, kind_due, may_claim};
 use self::record::VersionedRecord;
 use self::turn::Turn;
 use super::runs::Runs;
-use super::targets::Targets;
+use super::targets::{CurrentTargets, Targets};
 use crate::config::file::{BackupSettings, ScheduleSettings};
 use crate::peer::clock::now_micros;
 
@@ -81,28 +85,39 @@ struct TargetTimers {
 
 /// Takes scheduled backups until the node stops.
 pub async fn keep(node: &Node, settings: &BackupSettings, targets: &Targets, runs: &Runs) -> Infallible {
-    let all = settings.targets.iter().map(|(name, target)| (name, target.schedule(), TargetTimers::default()));
-    let mut scheduled: Vec<_> = all.filter(|(_, schedule, _)| schedule.is_set()).collect();
-    if scheduled.is_empty() {
-        return std::future::pending().await;
+    let mut settings = settings.clone();
+    for (name, target) in &mut settings.targets {
+        target.url = targets.place(name).unwrap_or(&target.url).clone();
     }
+    keep_current(node, &std::env::temp_dir(), Targets::new(&settings).fixed(), runs).await
+}
+
+/// As [`keep`], with targets that may change. `home` is the default place for test restores.
+pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTargets, runs: &Runs) -> Infallible {
+    let targets = current.borrow().clone();
+    care::clear_scratch(node, home, &targets).await;
+    let mut all_timers = HashMap::<String, TargetTimers>::new();
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        for &mut (target, schedule, ref mut timers) in &mut scheduled {
+        let targets = current.borrow().clone();
+        for (target, plan) in targets.scheduled() {
+            let timers = all_timers.entry(target.clone()).or_default();
             let Some(known) = VersionedRecord::read(node, target).await else { continue };
-            let Some(kind) = timers.kind_to_claim(node, schedule, &known) else { continue };
+            let Some(kind) = timers.kind_to_claim(node, plan.schedule, &known) else { continue };
             if runs.now().is_some() {
                 continue;
             }
             let began = Instant::now();
             let Some(turn) = Turn::claim(node, target, known).await else { continue };
-            info!(target, kind = kind.as_str_name(), "scheduled backup started");
-            let result = turn.take(targets, runs, kind, schedule.bytes_per_second).await;
+            let result = turn.take(&targets, runs, kind, plan.schedule.bytes_per_second).await;
             timers.own.note(kind, began, &result);
             match result {
-                Ok(()) => info!(target, "scheduled backup finished"),
+                Ok(()) => {
+                    info!(target, kind = kind.as_str_name(), "scheduled backup finished");
+                    care::look_after(node, home, &targets, target, plan).await;
+                }
                 Err(error) => warn!(target, why = %error, "scheduled backup failed"),
             }
         }

@@ -3,6 +3,7 @@
 //! Every update is guarded by the version that was read, so no node overwrites a change that it has not seen. Unknown
 //! fields are ignored and missing fields have defaults, so different releases can share a record.
 
+use calamus_engine::replica::Engine;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
@@ -90,6 +91,13 @@ impl VersionedRecord {
         let response = node.system_txn(request).await?;
         Ok(response.guards_held.then_some(Self { record, version: response.txn_id }))
     }
+}
+
+/// The record in this node's applied state, however old that is.
+pub(crate) fn local(engine: &Engine, target: &str) -> Record {
+    let value = engine.read().get(TREE, target.as_bytes()).ok().flatten().and_then(|entry| entry.value.to_vec().ok());
+    let cluster_id = engine.identity().cluster_id.to_string();
+    value.and_then(|value| decode(&value)).filter(|record| record.cluster_id == cluster_id).unwrap_or_default()
 }
 
 fn fresh(cluster_id: String) -> Record {

@@ -31,6 +31,7 @@ pub(super) struct Turn<'t> {
     /// When the last committed renewal was sent.
     renewed_at: Instant,
     began_micros: u64,
+    is_lost: Arc<AtomicBool>,
 }
 
 /// On success, whether the backup was a full one.
@@ -43,7 +44,9 @@ impl<'t> Turn<'t> {
         let identity = node.engine().identity();
         let running = Some(Claim { raft_id: identity.raft_id.0, name: identity.name, renewed: 0 });
         match known.replace(node, target, Record { running, ..known.record.clone() }).await {
-            Ok(claimed) => Some(Self { node, target, known: claimed?, renewed_at, began_micros }),
+            Ok(claimed) => {
+                Some(Self { node, target, known: claimed?, renewed_at, began_micros, is_lost: Arc::default() })
+            }
             Err(error) => {
                 warn!(target, why = %error, "cannot claim a scheduled backup; retrying");
                 None
@@ -60,16 +63,26 @@ impl<'t> Turn<'t> {
         rate: Option<u64>,
     ) -> Result<(), RunError> {
         let result = self.run(targets, runs, kind, rate).await;
-        self.release(&result).await;
+        let (began_micros, name) = (self.began_micros, self.node.engine().identity().name);
+        self.release(|record| match &result {
+            Ok(full) => {
+                record.success_micros = Some(began_micros);
+                record.full_micros = if *full { Some(began_micros) } else { record.full_micros };
+                record.made_by.clone_from(&name);
+                (record.failed_micros, record.error) = (0, String::new());
+            }
+            // A manual run was first, or the node is shutting down. Neither is a failure of the target.
+            Err(RunError::Busy { .. } | RunError::Ending) => {}
+            Err(error) => (record.failed_micros, record.error) = (now_micros(), error.to_string()),
+        })
+        .await;
         result.map(|_| ())
     }
 
     async fn run(&mut self, targets: &Targets, runs: &Runs, kind: RunKind, rate: Option<u64>) -> TurnResult {
-        let lost = Arc::new(AtomicBool::new(false));
-        let cancelled = lost.clone();
-        let mut run = runs.begin(self.target, kind, move || cancelled.load(Ordering::Relaxed))?;
+        let mut run = runs.begin(self.target, kind, self.is_over())?;
         let (engine, targets, target) = (self.node.engine().clone(), targets.clone(), self.target.to_owned());
-        let mut working = tokio::task::spawn_blocking(move || {
+        let back_up = move || {
             let mut full = false;
             let mut notify = |event: Event| {
                 if let Event::Done(done) = event {
@@ -80,13 +93,28 @@ impl<'t> Turn<'t> {
             let result =
                 backups.and_then(|backups| work(&mut run, &engine, &backups, kind, Duration::ZERO, &mut notify));
             result.inspect_err(|error| run.failed(error)).map(|()| full)
-        });
+        };
+        self.hold_during(back_up).await.unwrap_or(Err(RunError::Broken))
+    }
+
+    /// Returns a check for whether the claim is lost, or this turn was dropped. The work must then stop.
+    pub(super) fn is_over(&self) -> impl Fn() -> bool + Send + use<> {
+        let is_lost = Arc::downgrade(&self.is_lost);
+        move || is_lost.upgrade().is_none_or(|is_lost| is_lost.load(Ordering::Relaxed))
+    }
+
+    /// Runs `work` on a blocking thread, and renews the claim meanwhile. Returns `None` if it panics.
+    pub(super) async fn hold_during<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let mut working = tokio::task::spawn_blocking(work);
         loop {
             if let Ok(ended) = tokio::time::timeout(RENEW, &mut working).await {
-                return ended.unwrap_or(Err(RunError::Broken));
+                return ended.ok();
             }
             if !self.renew().await {
-                lost.store(true, Ordering::Relaxed);
+                self.is_lost.store(true, Ordering::Relaxed);
             }
         }
     }
@@ -122,22 +150,12 @@ impl<'t> Turn<'t> {
         }
     }
 
-    /// Records the result and releases the claim.
-    async fn release(&mut self, result: &TurnResult) {
+    /// Releases the claim. `note` writes the result into the record.
+    pub(super) async fn release(&mut self, note: impl Fn(&mut Record)) {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
             let mut record = Record { running: None, ..self.known.record.clone() };
-            match result {
-                Ok(full) => {
-                    record.success_micros = Some(self.began_micros);
-                    record.full_micros = if *full { Some(self.began_micros) } else { record.full_micros };
-                    record.made_by = self.node.engine().identity().name;
-                    (record.failed_micros, record.error) = (0, String::new());
-                }
-                // A manual run was first, or the node is shutting down. Neither is a failure of the target.
-                Err(RunError::Busy { .. } | RunError::Ending) => {}
-                Err(error) => (record.failed_micros, record.error) = (now_micros(), error.to_string()),
-            }
+            note(&mut record);
             let recorded = self.known.replace(self.node, self.target, record).await;
             if matches!(recorded, Ok(Some(_))) || (matches!(recorded, Ok(None)) && !self.is_still_ours().await) {
                 return;

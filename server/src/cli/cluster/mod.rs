@@ -8,8 +8,8 @@
 //! exits with code 4 on a timeout.
 
 mod recover;
-mod rows;
-mod status;
+pub(super) mod rows;
+pub(super) mod status;
 mod wait;
 
 use std::time::{Duration, Instant};

@@ -4,7 +4,7 @@ use std::iter;
 
 use calamus_proto::v1::{Aim, NodeStatus, Role};
 
-use super::status::lag;
+use super::status::{lag, version};
 use crate::cli::table::{self, position, role_word};
 
 /// The maximum line length of the narrow table, in characters.
@@ -36,20 +36,27 @@ pub(super) fn narrow(members: &[NodeStatus]) -> String {
         if columns < 5 && !node.address.is_empty() {
             text += &format!("{} is at {}\n", node.name, node.address);
         }
-        if node.unreachable {
-            text += &format!("{} does not answer: {}\n", node.name, node.state);
-        } else if brief(&state(node)) != state(node) {
-            text += &format!("{}: {}\n", node.name, state(node));
-        }
-        if !matches!(node.space_level.as_str(), "normal" | "") {
-            text += &format!("{} is short of space ({}): {} free\n", node.name, node.space_level, free(node));
-        }
+        text += &remarks(node);
+    }
+    text
+}
+
+/// The lines for what the narrow table cannot hold about a node.
+pub(in crate::cli) fn remarks(node: &NodeStatus) -> String {
+    let mut text = String::new();
+    if node.unreachable {
+        text += &format!("{} does not answer: {}\n", node.name, node.state);
+    } else if brief(&state(node)) != state(node) {
+        text += &format!("{}: {}\n", node.name, state(node));
+    }
+    if !matches!(node.space_level.as_str(), "normal" | "") {
+        text += &format!("{} is short of space ({}): {} free\n", node.name, node.space_level, free(node));
     }
     text
 }
 
 /// Wraps lines longer than [`WIDTH`] at word boundaries, and indents the continuation lines.
-pub(super) fn fold(text: &str) -> String {
+pub(in crate::cli) fn fold(text: &str) -> String {
     let mut folded = String::new();
     for mut line in text.lines() {
         let mut width = WIDTH;
@@ -64,7 +71,7 @@ pub(super) fn fold(text: &str) -> String {
 }
 
 /// The cells of [`NARROW`].
-fn narrow_row(node: &NodeStatus, members: &[NodeStatus]) -> [String; 7] {
+pub(in crate::cli) fn narrow_row(node: &NodeStatus, members: &[NodeStatus]) -> [String; 7] {
     let if_reachable = |text: String| if node.unreachable { "-".to_owned() } else { text };
     [
         node.name.clone(),
@@ -112,6 +119,7 @@ pub(super) fn wide(members: &[NodeStatus]) -> String {
         "data",
         "journal",
         "disk",
+        "version",
     ]);
     for node in members {
         rows.add_row(wide_row(node, members));
@@ -138,6 +146,7 @@ fn wide_row(node: &NodeStatus, members: &[NodeStatus]) -> Vec<String> {
         table::bytes(node.page_count.saturating_sub(node.free_pages) * 8192),
         table::bytes(node.journal_bytes),
         disk(node),
+        version(node).to_owned(),
     ];
     name_and_address.into_iter().chain(rest).collect()
 }

@@ -1,8 +1,11 @@
 //! `calamus cluster status`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use calamus_proto::v1::{Aim, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse, security};
+use calamus_proto::v1::{
+    Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse, security,
+};
 use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -22,14 +25,16 @@ pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 
 /// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
-    match ask(client).await {
-        Ok(found) => show(client, found, wide),
-        Err(error) if peer::is_refusal(&error) => Err(refused(client, &error)),
-        Err(error) => {
-            client.tell(&json!({ "error": "unreachable", "message": error.message() }));
-            Err(Failure::new("cannot get the status of the cluster", error.message(), unreachable_advice(client)))
-        }
+    show(client, ask(client).await.map_err(|error| failed(client, &error))?, wide)
+}
+
+/// Reports that no endpoint gave the status.
+pub(in crate::cli) fn failed(client: &ClientArgs, error: &Status) -> Failure {
+    if peer::is_refusal(error) {
+        return refused(client, error);
     }
+    client.tell(&json!({ "error": "unreachable", "message": error.message() }));
+    Failure::new("cannot get the status of the cluster", error.message(), unreachable_advice(client))
 }
 
 /// Reports that the credentials do not give the status.
@@ -38,28 +43,36 @@ pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
     Failure::new("cannot get the status of the cluster", error.message(), CHECK_CREDENTIALS)
 }
 
-/// Returns the first response from any endpoint, so that a hung node causes no delay.
+/// Fetches the status from any endpoint, and says so if that takes long.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
-    if client.endpoints.is_empty() {
-        return Err(Status::unavailable("there are no endpoints"));
-    }
-    // A refusal says more than the failure of a later endpoint that is down.
-    let refusal = &std::sync::OnceLock::new();
-    let asked = client.endpoints.iter().zip(0..).map(|(endpoint, at)| {
-        Box::pin(async move {
-            tokio::time::sleep(STAGGER * at).await;
-            let answer = peer::status(endpoint.as_str(), true, STATUS_TIMEOUT).await;
-            answer.inspect_err(|error| drop(peer::is_refusal(error).then(|| refusal.set(error.clone()))))
-        })
-    });
-    let mut first = futures::future::select_ok(asked);
-    let answer = match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
+    let mut first = std::pin::pin!(first_answer(client, |address| peer::status(address, true, STATUS_TIMEOUT)));
+    match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
         Ok(answer) => answer,
         Err(_) => {
             waits_for("no node has answered yet", &unreachable_advice(client));
             first.await
         }
-    };
+    }
+}
+
+/// Returns the first answer from any endpoint, so that a hung node causes no delay.
+pub(in crate::cli) async fn first_answer<'c, T, F: Future<Output = Result<T, Status>>>(
+    client: &'c ClientArgs,
+    call: impl Fn(&'c str) -> F,
+) -> Result<T, Status> {
+    if client.endpoints.is_empty() {
+        return Err(Status::unavailable("there are no endpoints"));
+    }
+    // A refusal says more than the failure of a later endpoint that is down.
+    let (refusal, call) = (&std::sync::OnceLock::new(), &call);
+    let asked = client.endpoints.iter().zip(0..).map(|(endpoint, at)| {
+        Box::pin(async move {
+            tokio::time::sleep(STAGGER * at).await;
+            let answer = call(endpoint.as_str()).await;
+            answer.inspect_err(|error| drop(peer::is_refusal(error).then(|| refusal.set(error.clone()))))
+        })
+    });
+    let answer = futures::future::select_ok(asked).await;
     answer.map(|(found, _)| found).map_err(|last| refusal.get().cloned().unwrap_or(last))
 }
 
@@ -70,7 +83,7 @@ pub(super) fn lag(node: &NodeStatus, members: &[NodeStatus]) -> Option<u64> {
 }
 
 /// The leader with the highest term among the nodes that responded.
-pub(super) fn leader(members: &[NodeStatus]) -> Option<&NodeStatus> {
+pub(in crate::cli) fn leader(members: &[NodeStatus]) -> Option<&NodeStatus> {
     members.iter().filter(|node| node.role() == Role::Leader).max_by_key(|node| node.term)
 }
 
@@ -84,7 +97,7 @@ fn working(quorum: &Quorum) -> i64 {
     i64::from(quorum.tolerates) + i64::from(quorum.voters / 2 + 1)
 }
 
-fn quorum_line(quorum: &Quorum) -> String {
+pub(in crate::cli) fn quorum_line(quorum: &Quorum) -> String {
     let mut voters = format!("{} of {} voters answer", quorum.answer, quorum.voters);
     if working(quorum) != i64::from(quorum.answer) {
         voters += &format!(", and {} work", working(quorum));
@@ -99,15 +112,15 @@ fn quorum_line(quorum: &Quorum) -> String {
 }
 
 fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, Failure> {
-    let asked = found.node.unwrap_or_default();
-    let members = if found.members.is_empty() { vec![asked.clone()] } else { found.members };
+    let asked = found.node.clone().unwrap_or_default();
+    let members = if found.members.is_empty() { vec![asked.clone()] } else { found.members.clone() };
     if client.json {
         let nodes: Vec<Value> = members.iter().map(|node| node_json(node, &members)).collect();
         let quorum = found.quorum.map(|quorum| {
             json!({ "voters": quorum.voters, "answer": quorum.answer, "working": working(&quorum), "tolerates": quorum.tolerates })
         });
         let all = json!({ "cluster_id": asked.cluster_id, "database_id": asked.database_id, "leader": asked.leader,
-            "asked": asked.name, "quorum": quorum, "nodes": nodes, "backups": found.backups.iter().map(backup_json).collect::<Vec<_>>() });
+            "asked": asked.name, "quorum": quorum, "nodes": nodes, "backups": found.backups.iter().map(|backup| backup_json(backup, &asked)).collect::<Vec<_>>() });
         return print(format!("{all:#}\n"), Exit::Done);
     }
     let mut text = match wide {
@@ -118,10 +131,32 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
     for node in &members {
         text.extend(node.damage.iter().map(|damage| format!("{}: {damage}\n", node.name)));
     }
+    text += &version_line(&members);
     text += &clock_lines(&members);
     text += &security_lines(&members);
-    text.extend(found.backups.iter().map(backup_line));
+    text += &backup_lines(&found, &asked);
     print(if wide { text } else { rows::fold(&text) }, Exit::Done)
+}
+
+pub(super) fn version(node: &NodeStatus) -> &str {
+    if node.version.is_empty() { "0.1.0" } else { &node.version }
+}
+
+/// The versions of the nodes that answer and, if they differ, what that means.
+fn version_line(members: &[NodeStatus]) -> String {
+    let mut names = BTreeMap::<_, Vec<_>>::new();
+    for node in members.iter().filter(|node| !node.unreachable) {
+        names.entry(version(node)).or_default().push(node.name.as_str());
+    }
+    if names.len() <= 1 {
+        return names.keys().map(|version| format!("version {version}\n")).collect();
+    }
+    let versions: Vec<_> = names.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))).collect();
+    format!(
+        "mixed versions: {}. Reads, writes, failovers, backups and membership changes work; finish the upgrade before \
+         you use a newer feature\n",
+        versions.join("; ")
+    )
 }
 
 /// A line for each node whose clock differs from the majority's, or from this machine's where there is no majority.
@@ -170,6 +205,22 @@ fn security_json(one: &Security) -> Value {
     json!({ "tls": tls, "exposed": one.exposed, "access_control": one.access_control, "expires_at": one.expires_at })
 }
 
+/// The state of all scheduled backups, with their tests and expiry.
+pub(in crate::cli) fn backup_lines(found: &StatusResponse, asked: &NodeStatus) -> String {
+    let mut text: String = found.backups.iter().map(backup_line).collect();
+    for BackupCare { target, tested_at, tested_by, test_error, expiry_error } in &asked.backup_care {
+        if let Some(at) = tested_at {
+            let age = (asked.clock_micros() / 1_000_000).saturating_sub(*at);
+            let result = if test_error.is_empty() { "passed".to_owned() } else { format!("FAILED: {test_error}") };
+            text += &format!("test restore from {target}, {age} s ago on {tested_by}: {result}\n");
+        }
+        if !expiry_error.is_empty() {
+            text += &format!("old backups in {target} are not removed: {expiry_error}\n");
+        }
+    }
+    text
+}
+
 /// Summarizes the scheduled backups of one target.
 fn backup_line(backup: &ScheduledBackup) -> String {
     let mut line = match backup.age_seconds {
@@ -188,12 +239,14 @@ fn backup_line(backup: &ScheduledBackup) -> String {
     line + "\n"
 }
 
-fn backup_json(backup: &ScheduledBackup) -> Value {
+fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
+    let care = asked.backup_care.iter().find(|care| care.target == backup.target).cloned().unwrap_or_default();
     let word = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     json!({
         "target": backup.target, "running_on": word(&backup.running_on), "last_success_at": backup.last_success_at,
         "age_seconds": backup.age_seconds, "last_full_at": backup.last_full_at, "made_by": word(&backup.made_by),
-        "error": word(&backup.error),
+        "error": word(&backup.error), "tested_at": care.tested_at, "tested_by": word(&care.tested_by),
+        "test_error": word(&care.test_error), "expiry_error": word(&care.expiry_error),
     })
 }
 
@@ -225,6 +278,7 @@ fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
     all["aim"] = json!(aim_word(node.aim()));
     all["working"] = json!(node.working);
     all["security"] = json!(node.security.as_ref().map(security_json));
+    all["version"] = json!((!node.unreachable).then(|| version(node)));
     all["clock_micros"] = json!(node.clock_micros);
     all
 }
@@ -252,6 +306,19 @@ mod tests {
         assert_eq!(line(5, 1, -2), "1 of 5 voters answer: no quorum, 2 are missing\n");
         assert_eq!(line(3, 1, -1), "1 of 3 voters answer: no quorum, 1 is missing\n");
         assert_eq!(line(3, 3, 0), "3 of 3 voters answer, and 2 work: tolerates no more failure\n");
+    }
+
+    #[test]
+    fn a_node_without_a_version_runs_the_first_and_a_silent_one_runs_none() {
+        let node = |name: &str, version: &str| NodeStatus {
+            name: name.into(),
+            version: version.into(),
+            ..NodeStatus::default()
+        };
+        let silent = NodeStatus { unreachable: true, ..node("n3", "") };
+        assert_eq!(version_line(&[node("n1", "0.1.1"), silent]), "version 0.1.1\n");
+        let mixed = version_line(&[node("n1", "0.1.1"), node("n2", ""), node("n3", "")]);
+        assert!(mixed.starts_with("mixed versions: 0.1.0 on n2, n3; 0.1.1 on n1."), "{mixed}");
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! `calamus trees`
 
+use calamus_client::{Client, ReadError};
 use calamus_engine::tree::page::PAGE_BYTES;
+use calamus_proto::v1::{TreeDescription, TreeInfo};
 use clap::Args;
 use comfy_table::CellAlignment;
 use serde_json::json;
+use tonic::Code;
 
 use super::DataArgs;
 use super::args::ReadArgs;
@@ -24,12 +27,11 @@ pub struct TreesArgs {
 
 pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
-    let listed = client.trees(args.read.read_as(), args.system).await;
-    let trees = listed.map_err(|error| args.data.read_failed("trees", &error))?.trees;
+    let trees = describe(&client, &args).await.map_err(|error| args.data.read_failed("trees", &error))?;
     if args.data.json() {
-        let line = |tree: &calamus_client::proto::TreeInfo| {
-            let bytes = tree.pages * PAGE_BYTES as u64;
-            format!("{}\n", json!({ "tree": tree.name, "entries": tree.entries, "pages": tree.pages, "bytes": bytes }))
+        let line = |(TreeDescription { name, entries, bytes, .. }, depth): &Described| {
+            let pages = bytes / PAGE_BYTES as u64;
+            format!("{}\n", json!({ "tree": name, "entries": entries, "pages": pages, "bytes": bytes, "depth": depth }))
         };
         return print(trees.iter().map(line).collect::<String>(), Exit::Done);
     }
@@ -37,13 +39,28 @@ pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
         eprintln!("calamus: there are no trees yet; `calamus put TREE KEY VALUE` creates one");
         return Ok(Exit::Done);
     }
-    let mut shown = table::new(&["tree", "entries", "size"]);
-    for tree in trees {
-        let size = table::bytes(tree.pages * PAGE_BYTES as u64);
-        shown.add_row([super::bytes::escape(tree.name.as_bytes()), tree.entries.to_string(), size]);
+    let mut shown = table::new(&["tree", "entries", "size", "depth"]);
+    for (tree, depth) in trees {
+        let name = super::bytes::escape(tree.name.as_bytes());
+        shown.add_row([name, tree.entries.to_string(), table::bytes(tree.bytes), table::or_dash(depth)]);
     }
-    for column in [1, 2] {
-        shown.column_mut(column).expect("the table has three columns").set_cell_alignment(CellAlignment::Right);
+    for column in [1, 2, 3] {
+        shown.column_mut(column).expect("the table has four columns").set_cell_alignment(CellAlignment::Right);
     }
     print(format!("{shown}\n"), Exit::Done)
+}
+
+/// A tree, and its depth unless the node runs version 0.1.0.
+type Described = (TreeDescription, Option<u32>);
+
+async fn describe(client: &Client, args: &TreesArgs) -> Result<Vec<Described>, ReadError> {
+    match client.describe_trees(args.read.read_as(), args.system).await {
+        Err(error) if error.0.code == Code::Unimplemented => {
+            let without_depth = |TreeInfo { name, entries, pages }| {
+                (TreeDescription { name, entries, bytes: pages * PAGE_BYTES as u64, depth: 0 }, None)
+            };
+            Ok(client.trees(args.read.read_as(), args.system).await?.trees.into_iter().map(without_depth).collect())
+        }
+        described => Ok(described?.trees.into_iter().map(|tree| (tree.clone(), Some(tree.depth))).collect()),
+    }
 }

@@ -12,7 +12,7 @@ use calamus_drill::checker::{self, Bounds};
 use calamus_drill::history::file::{self, AnyHistory};
 use calamus_drill::report::{About, page};
 use calamus_drill::rival::kill_leaders;
-use calamus_drill::scenario::{self, RunningCluster, Scenario, Settings};
+use calamus_drill::scenario::{self, Monitoring, RunningCluster, Scenario, Settings};
 use calamus_drill::timeline::{Gap, Timeline};
 use calamus_drill::verdict::Run;
 use calamus_harness::{Cluster, Plan};
@@ -49,6 +49,12 @@ pub struct DrillArgs {
     /// Run the scratch clusters with TLS and access control.
     #[arg(long)]
     tls: bool,
+    /// List the nodes of the running scenario in this file, for `file_sd_configs` of Prometheus.
+    #[arg(long, value_name = "FILE", conflicts_with = "endpoints")]
+    targets: Option<PathBuf>,
+    /// Leave each kill, cut and disk fault in place this much longer, so that alerts can fire.
+    #[arg(long, value_name = "SECONDS", conflicts_with = "endpoints", default_value_t = 0)]
+    hold: u16,
     /// Keep the directories and histories of failed scenarios, and print their location.
     #[arg(long)]
     keep: bool,
@@ -238,7 +244,8 @@ async fn run_all(args: &DrillArgs, scenarios: &[Scenario], program: PathBuf, see
     let mut plan = Plan::new(program, &["drill-node"]);
     plan.within.clone_from(&args.within);
     let live = Live::new(!args.json, scenarios.len());
-    let mut runs = Vec::new();
+    let (mut runs, mut monitoring) = (Vec::new(), Monitoring::default());
+    (monitoring.targets, monitoring.hold) = (args.targets.clone(), Duration::from_secs(args.hold.into()));
     for scenario in scenarios {
         let settings = Settings {
             plan: plan.clone(),
@@ -249,12 +256,12 @@ async fn run_all(args: &DrillArgs, scenarios: &[Scenario], program: PathBuf, see
         };
         live.begin(scenario, settings.rounds);
         let prepare: fn(&mut Cluster) -> _ = if args.tls { Cluster::secure } else { |_| Ok(()) };
-        let run = scenario::run_prepared(scenario, settings, prepare, &|timeline| live.watch(timeline)).await.map_err(
-            |error| {
+        let run = scenario::run_monitored(scenario, settings, prepare, &monitoring, &|timeline| live.watch(timeline))
+            .await
+            .map_err(|error| {
                 let next = "this is not a verdict on the cluster; check the free disk space and this user's limits";
                 Failure::new(format!("cannot run the scenario {}", scenario.name), error, next)
-            },
-        )?;
+            })?;
         live.end(&run);
         runs.push(run);
         // Give the previous cluster's sockets and files time to close.

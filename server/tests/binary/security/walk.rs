@@ -103,10 +103,10 @@ fn needs(path: &str) -> &'static str {
     match path.rsplit('.').next().unwrap().split_once('/').unwrap() {
         ("Health", _) => "nothing",
         ("Auth", "SignIn") => "tls",
-        ("ServerReflection", _) | ("Kv", "ListTrees") | ("Auth", "WhoAmI") => "any user",
+        ("ServerReflection", _) | ("Kv", "ListTrees" | "DescribeTrees") | ("Auth", "WhoAmI") => "any user",
         ("Kv" | "Ranges" | "Watch", _) => "data",
-        ("Cluster", "Status") => "status",
-        ("Cluster", _) => "membership",
+        ("Cluster", "Status") | ("Monitor", "Activity") => "status",
+        ("Cluster" | "Monitor", _) => "membership",
         ("Backup", _) => "backup",
         ("Auth", _) => "users",
         ("Raft", _) => "node",

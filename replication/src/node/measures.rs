@@ -1,0 +1,94 @@
+//! What a [`Node`] measures, for metrics and live views.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use calamus_disk::histogram::Distribution;
+use calamus_disk::ids::{LogIndex, RaftId};
+use calamus_engine::tree::btree::ReadError;
+
+use super::Node;
+use crate::leader::merger::BatchTimes;
+use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
+use crate::timings::FrameTrace;
+
+/// How another member follows this node. Unless this node leads, it does not answer and has no lag.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PeerLag {
+    /// The member's name.
+    pub name: String,
+    /// Whether it has answered within the longest election timeout.
+    pub answers: bool,
+    /// The entries that it has not acknowledged to this leader.
+    pub entries: u64,
+    /// Their size, as far as the journal still holds them.
+    pub bytes: u64,
+    /// The age of the oldest of them.
+    pub age: Duration,
+    /// The times from sending it frames to its acknowledgement, in microseconds.
+    pub round_trips: Distribution,
+}
+
+impl Node {
+    /// Stops or resumes tracing frames, which also measures round trips and apply times.
+    pub fn set_tracing(&self, is_on: bool) {
+        self.core().peers.timings.is_off.store(!is_on, Ordering::Relaxed);
+    }
+
+    /// The latest frames of this node's journal, oldest first.
+    #[must_use]
+    pub fn recent_frames(&self) -> Vec<FrameTrace> {
+        self.core().peers.timings.frames()
+    }
+
+    /// How long each frame took to apply, in microseconds.
+    #[must_use]
+    pub fn apply_times(&self) -> Distribution {
+        self.core().peers.timings.apply_times.read()
+    }
+
+    /// The sizes and times of the batches that this node has proposed.
+    #[must_use]
+    pub fn batch_times(&self) -> &BatchTimes {
+        self.merger().batch_times()
+    }
+
+    /// The lag of each other member.
+    #[must_use]
+    pub fn peer_lags(&self) -> Vec<PeerLag> {
+        let (core, log) = (self.core(), self.engine().log_state());
+        let (timings, leads) = (&core.peers.timings, core.is_elected());
+        let others = self.members().into_iter().filter(|member| member.raft_id != core.peers.this().0);
+        others
+            .map(|member| {
+                let round_trips = timings.round_trips(RaftId(member.raft_id));
+                let mut lag = PeerLag { name: member.name, round_trips, ..PeerLag::default() };
+                let Some(last) = log.last.filter(|_| leads) else { return lag };
+                let progress = core.progress(member.raft_id);
+                lag.answers = progress.last_answer.is_some_and(|age| age <= core.config.election_timeout.end);
+                let next = progress.matched.map_or(LogIndex(0), LogIndex::next);
+                if next <= last.index {
+                    let held = log.last_purged.map_or(next, |purged| next.max(purged.index.next()));
+                    lag.entries = last.index.0 - next.0 + 1;
+                    (lag.bytes, lag.age) = (self.engine().journal_bytes_from(held), timings.age(next));
+                }
+                lag
+            })
+            .collect()
+    }
+
+    /// Counts the open sessions in this node's applied state. May wait for the disk.
+    ///
+    /// # Errors
+    /// Fails if their pages cannot be read.
+    pub fn count_sessions(&self) -> Result<u64, ReadError> {
+        let snapshot = self.engine().read();
+        let Some(mut cursor) = snapshot.cursor(TREE)? else { return Ok(0) };
+        let (mut count, mut at_entry) = (0, cursor.seek(&FIRST_SESSION_KEY)?);
+        while at_entry && cursor.key().starts_with(&FIRST_SESSION_KEY) {
+            (count, at_entry) = (count + 1, cursor.next()?);
+        }
+        Ok(count)
+    }
+}

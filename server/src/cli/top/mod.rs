@@ -1,0 +1,90 @@
+//! `calamus top`: asks the cluster once a second, and redraws the terminal.
+
+mod screen;
+mod view;
+
+use std::io::{IsTerminal, stdout};
+use std::time::Duration;
+
+use calamus_proto::v1::{NodeActivity, StatusResponse};
+use clap::Args;
+use tokio::signal::unix::SignalKind;
+use tonic::Status;
+
+use self::screen::Screen;
+use super::cluster::status;
+use super::common::{print, stdout_failed};
+use super::credentials::CredentialFlags;
+use super::{ClientArgs, Exit, Failure, block_on};
+use crate::peer;
+use crate::process::signals::take;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Show the cluster live: roles, lag, rates, latencies, space, backups, long calls and the last frames. `q` ends it.
+///
+/// With --json, or if stdout is not a terminal, it prints once.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+    /// Print once, and exit.
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    credentials: CredentialFlags,
+}
+
+/// The cluster at one moment. A member that does not answer, or runs version 0.1.0, has no activity.
+struct Snapshot {
+    status: StatusResponse,
+    activities: Vec<NodeActivity>,
+}
+
+pub fn run(args: &TopArgs) -> Result<Exit, Failure> {
+    args.credentials.apply()?;
+    block_on(async {
+        let first = look(&args.client).await.map_err(|error| status::failed(&args.client, &error))?;
+        if args.client.json {
+            return print(format!("{}\n", view::json(&first)), Exit::Done);
+        }
+        if args.once || !stdout().is_terminal() {
+            return print(view::lines(&first, screen::size().0).join("\n") + "\n", Exit::Done);
+        }
+        let (mut interrupt, mut terminate) = (take(SignalKind::interrupt())?, take(SignalKind::terminate())?);
+        let mut screen = Screen::open().map_err(|error| stdout_failed(&error))?;
+        let quit = screen.quit_key();
+        tokio::select! {
+            failure = redraw(&args.client, &screen, first) => Err(failure),
+            Ok(()) = quit => Ok(Exit::Done),
+            _ = interrupt.recv() => Ok(Exit::Done),
+            _ = terminate.recv() => Ok(Exit::Done),
+        }
+    })
+}
+
+/// Returns only if the terminal is gone.
+async fn redraw(client: &ClientArgs, screen: &Screen, first: Snapshot) -> Failure {
+    let mut seen = Ok(first);
+    loop {
+        let width = screen::size().0;
+        let lines = match &seen {
+            Ok(snapshot) => view::lines(snapshot, width),
+            Err(error) => view::unreachable(error, width),
+        };
+        if let Err(error) = screen.draw(&lines) {
+            return stdout_failed(&error);
+        }
+        (seen, ()) = tokio::join!(look(client), tokio::time::sleep(INTERVAL));
+    }
+}
+
+async fn look(client: &ClientArgs) -> Result<Snapshot, Status> {
+    let ask = |address| async move {
+        let (status, activity) =
+            tokio::join!(peer::status(address, true, TIMEOUT), peer::activity(address, true, TIMEOUT));
+        Ok(Snapshot { status: status?, activities: activity.map(|answer| answer.nodes).unwrap_or_default() })
+    };
+    status::first_answer(client, ask).await
+}

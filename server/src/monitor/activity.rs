@@ -1,0 +1,113 @@
+//! What the node is doing now, for the console and `calamus top`.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use calamus_disk::histogram::Distribution;
+use calamus_engine::journal::FrameKind;
+use calamus_proto::v1::{Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position};
+use calamus_replication::node::measures::PeerLag;
+use calamus_replication::timings::FrameTrace;
+
+use super::calls::Ending;
+use super::{Monitor, process};
+use crate::access::calls::{Call, Need};
+
+/// Rates reach back to the oldest of this many samples.
+const SAMPLES: usize = 3;
+const FRAMES_SHOWN: usize = 12;
+
+pub(super) type Samples = VecDeque<Sample>;
+
+/// The counters behind the rates, at one moment.
+#[derive(Clone)]
+pub(super) struct Sample {
+    at: Instant,
+    applied_txn: u64,
+    failures: u64,
+    txns: Distribution,
+    gets: Distribution,
+    syncs: Distribution,
+}
+
+impl Monitor {
+    fn sample(&self) -> Sample {
+        let of_clients = self.calls.all().filter(|(call, _)| call.need == Need::Data);
+        let failures = of_clients.map(|(_, figures)| figures.endings());
+        Sample {
+            at: Instant::now(),
+            applied_txn: self.node.engine().applied().txn_id.0,
+            failures: failures.map(|counts| counts[Ending::Failed as usize] + counts[Ending::Limited as usize]).sum(),
+            txns: self.calls.of(Call::txn()).times.read(),
+            gets: self.calls.of(Call::get()).times.read(),
+            syncs: self.node.engine().status().sync_times,
+        }
+    }
+
+    pub(super) fn take_sample(&self) {
+        let sample = self.sample();
+        let mut samples = self.samples.lock();
+        samples.push_front(sample);
+        samples.truncate(SAMPLES);
+    }
+
+    /// May wait for the disk: call it through [`Self::read`].
+    pub fn activity(&self) -> NodeActivity {
+        let now = self.sample();
+        let then = self.samples.lock().back().cloned().unwrap_or_else(|| now.clone());
+        let rate = |now_count: u64, then_count| {
+            now_count.saturating_sub(then_count) as f64 / (now.at - then.at).max(Duration::from_millis(1)).as_secs_f64()
+        };
+        let latency = |now: &Distribution, then: &Distribution| {
+            let [p50_seconds, p99_seconds] =
+                [0.5, 0.99].map(|share| now.since(then).quantile(share).unwrap_or(0.0) / 1e6);
+            Some(Latency { per_second: rate(now.count(), then.count()), p50_seconds, p99_seconds })
+        };
+        let (members, frames) = (self.node.members(), self.node.recent_frames());
+        let followers = if self.node.leads() { self.node.peer_lags() } else { Vec::new() };
+        NodeActivity {
+            name: self.node.engine().identity().name,
+            not_ready: self.not_ready.lock().clone().unwrap_or_default(),
+            uptime_seconds: self.began.elapsed().as_secs(),
+            commits_per_second: rate(now.applied_txn, then.applied_txn),
+            txns: latency(&now.txns, &then.txns),
+            gets: latency(&now.gets, &then.gets),
+            syncs: latency(&now.syncs, &then.syncs),
+            failures_per_second: rate(now.failures, then.failures),
+            waiting_txns: self.node.merger_stats().queued,
+            connections: (self.count_connections)() as u64,
+            watchers: self.watches.count() as u64,
+            sessions: self.node.count_sessions().unwrap_or(0),
+            memory_bytes: process::memory()[1],
+            followers: followers.into_iter().map(follower).collect(),
+            long_calls: self.calls.long(),
+            frames: frames[frames.len().saturating_sub(FRAMES_SHOWN)..].iter().map(|one| way(one, &members)).collect(),
+            backup: self.runs.now(),
+        }
+    }
+}
+
+fn follower(PeerLag { name, entries, bytes, age, .. }: PeerLag) -> FollowerLag {
+    FollowerLag { name, entries, bytes, seconds: age.as_secs_f64() }
+}
+
+fn way(frame: &FrameTrace, members: &[Member]) -> FrameWay {
+    let acknowledged = frame.acknowledged.iter().filter_map(|(peer, after)| {
+        let name = members.iter().find(|member| member.raft_id == peer.0)?.name.clone();
+        Some(Acknowledgement { name, seconds: after.as_secs_f64() })
+    });
+    let kind = match frame.kind {
+        FrameKind::Blank => "blank",
+        FrameKind::Membership => "membership",
+        FrameKind::Record => "record",
+    };
+    FrameWay {
+        position: Some(Position { term: frame.log_id.term.0, index: frame.log_id.index.0 }),
+        kind: kind.to_owned(),
+        bytes: frame.bytes as u64,
+        age_seconds: frame.appended.elapsed().as_secs_f64(),
+        synced: frame.synced.map(|after| after.as_secs_f64()),
+        acknowledged: acknowledged.collect(),
+        applied: frame.applied.map(|after| after.as_secs_f64()),
+    }
+}

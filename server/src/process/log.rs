@@ -1,0 +1,104 @@
+//! The log of a node: its form, and its filter, which can change while the node runs.
+
+use std::io::{self, IsTerminal, Write};
+use std::sync::OnceLock;
+
+use tracing::level_filters::LevelFilter;
+use tracing::{Level, Metadata};
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
+
+use super::output;
+
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+
+pub const EXAMPLES: &str = "examples: `info`, `debug`, `warn,calamus_replication=debug`";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogFormat {
+    /// For people.
+    Plain,
+    /// One JSON object on each line.
+    Json,
+}
+
+/// Parses a filter. No filter silences the audit log: that is for `--audit off`.
+pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
+    let filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
+    Ok(filter.add_directive("audit=info".parse().expect("the directive is valid")))
+}
+
+/// As [`parse_filter`], but a mistyped level does not pass as the name of a module, which would silence the log.
+pub fn check_filter(text: &str) -> Result<EnvFilter, String> {
+    let is_level = |part: &str| !part.is_empty() && part.parse::<LevelFilter>().is_ok();
+    match text.split(',').find(|part| !is_level(part) && !part.contains('=')) {
+        Some(part) => Err(format!("`{}` is neither a level nor MODULE=LEVEL; {EXAMPLES}", part.escape_debug())),
+        None => parse_filter(text).map_err(|why| format!("{why}; {EXAMPLES}")),
+    }
+}
+
+/// Starts the log on stderr.
+pub fn start(filter: EnvFilter, format: LogFormat) {
+    let (filter, handle) = reload::Layer::new(filter);
+    let _ = FILTER.set(handle);
+    let is_journal = goes_to_journal();
+    let lines = fmt::layer().with_writer(Lines { is_journal }).with_ansi(io::stderr().is_terminal());
+    let lines = match format {
+        LogFormat::Json => lines.with_ansi(false).json().flatten_event(true).boxed(),
+        LogFormat::Plain if is_journal => lines.without_time().boxed(),
+        LogFormat::Plain => lines.boxed(),
+    };
+    // At the finest level, the HTTP/2 library logs header values, and so tokens.
+    let no_headers = filter_fn(|event| *event.level() != Level::TRACE || !event.target().starts_with("h2::hpack"));
+    tracing_subscriber::registry().with(filter).with(no_headers).with(lines).init();
+}
+
+/// Replaces the filter. Returns `false` if the program that runs this node has a log of its own.
+pub fn replace_filter(filter: EnvFilter) -> bool {
+    FILTER.get().is_some_and(|handle| handle.reload(filter).is_ok())
+}
+
+/// Whether stderr is connected to journald. Children inherit the variable, so it names the stream: see systemd.exec(5).
+fn goes_to_journal() -> bool {
+    let stream = rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+}
+
+struct Lines {
+    is_journal: bool,
+}
+
+/// Writes one event after its prefix.
+struct Line(&'static str);
+
+impl MakeWriter<'_> for Lines {
+    type Writer = Line;
+
+    fn make_writer(&self) -> Line {
+        Line("")
+    }
+
+    /// journald takes a line's priority from such a prefix: see sd-daemon(3).
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Line {
+        Line(match *event.level() {
+            _ if !self.is_journal => "",
+            Level::ERROR => "<3>",
+            Level::WARN => "<4>",
+            Level::INFO => "<6>",
+            _ => "<7>",
+        })
+    }
+}
+
+impl Write for Line {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        output::Log.write_all(&[self.0.as_bytes(), event].concat()).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

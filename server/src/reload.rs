@@ -1,0 +1,99 @@
+//! SIGHUP: reads the configuration file again, and takes up what can change while the node runs.
+//!
+//! A file with any error changes nothing. Certificates need no signal: see `access/certificates.rs`.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use calamus_proto::v1::Setting;
+use tokio::sync::{Notify, watch};
+use tracing::{error, info, warn};
+
+use crate::backup::targets::Targets;
+use crate::config::file::ConfigFile;
+use crate::config::flags::{self, Variables};
+use crate::config::{MonitoringConfig, ServeConfig};
+use crate::failure::Failure;
+use crate::monitor::Monitor;
+use crate::process::log;
+
+fn is_reloadable(setting: &Setting) -> bool {
+    ["log", "slow_ms", "no_metrics"].contains(&setting.name.as_str()) || setting.name.starts_with("backup.")
+}
+
+/// Puts the settings of a starting node into force.
+pub fn apply_at_start(monitor: &Monitor, config: &ServeConfig) {
+    apply(monitor, &config.monitoring);
+    monitor.settings.lock().clone_from(&config.settings);
+    let identity = monitor.node.engine().identity();
+    for (name, stored) in [("name", identity.name), ("listen", identity.listen), ("advertise", identity.advertise)] {
+        if config.settings.iter().any(|setting| setting.name == name && setting.value != stored) {
+            monitor.note_setting(name, &stored, "the node's directory");
+        }
+    }
+}
+
+fn apply(monitor: &Monitor, config: &MonitoringConfig) {
+    let slow = Duration::from_millis(config.slow_ms.into());
+    monitor.calls.slow.set_limit(slow);
+    monitor.node.batch_times().slow.set_limit(slow);
+    monitor.calls.is_on.store(!config.no_metrics, std::sync::atomic::Ordering::Relaxed);
+    monitor.node.set_tracing(!config.no_metrics);
+}
+
+/// The background task that reloads on each signal. `started` is the configuration of the start.
+pub async fn on_signal(
+    signal: &Notify,
+    started: &ServeConfig,
+    monitor: &Monitor,
+    targets: watch::Sender<Targets>,
+) -> Infallible {
+    loop {
+        signal.notified().await;
+        let source = started.clone();
+        match tokio::task::spawn_blocking(move || read_again(source)).await {
+            Ok(Ok(config)) => take_up(&config, started, monitor, &targets),
+            Ok(Err(Failure { what, why, .. })) => error!(why, "nothing was reloaded: {what}"),
+            Err(panic) => error!(%panic, "nothing was reloaded"),
+        }
+    }
+}
+
+fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
+    // A pipe is empty the second time, and that would remove all targets.
+    if let Some(path) = config.config.as_ref().filter(|path| path.exists() && !path.is_file()) {
+        return Err(Failure::new(format!("{} cannot be read again", path.display()), "it is not a regular file", ""));
+    }
+    match &config.arguments {
+        Some(arguments) => config = flags::resolve(arguments, Variables::Read)?,
+        None => config.file = Some(ConfigFile::read(config.config.as_deref())?),
+    }
+    config.file.iter().try_for_each(ConfigFile::check_keys)?;
+    Ok(config)
+}
+
+fn take_up(config: &ServeConfig, started: &ServeConfig, monitor: &Monitor, targets: &watch::Sender<Targets>) {
+    apply(monitor, &config.monitoring);
+    if let Ok(filter) = log::parse_filter(&config.log) {
+        log::replace_filter(filter);
+    }
+    let new_targets = config.file.as_ref().map(ConfigFile::targets).unwrap_or_default();
+    if *targets.borrow() != new_targets {
+        targets.send_replace(new_targets);
+    }
+    let mut settings = monitor.settings.lock();
+    settings.retain(|setting| !setting.name.starts_with("backup."));
+    for new in config.settings.iter().filter(|setting| is_reloadable(setting)) {
+        match settings.iter_mut().find(|old| old.name == new.name) {
+            Some(old) => old.clone_from(new),
+            None => settings.push(new.clone()),
+        }
+    }
+    let is_as_started =
+        |new: &Setting| started.settings.iter().any(|old| (&old.name, &old.value) == (&new.name, &new.value));
+    let waiting = config.settings.iter().filter(|new| !is_reloadable(new) && !is_as_started(new));
+    match &waiting.map(|setting| setting.name.as_str()).collect::<Vec<_>>()[..] {
+        [] => info!("the configuration was reloaded"),
+        names => warn!(settings = names.join(", "), "the configuration was reloaded, but some changes need a restart"),
+    }
+}

@@ -1,0 +1,61 @@
+//! The address of `--metrics-listen`: probes and metrics over plain HTTP/1.1, and nothing else.
+//!
+//! It answers before the directory is open, so a supervisor can tell a long recovery from a dead process.
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, body};
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use super::pages;
+use crate::config::Endpoint;
+use crate::failure::Failure;
+use crate::monitor::Monitor;
+
+/// These come out of the descriptors that the node reserves for itself. Further connections wait in the backlog.
+const CONNECTIONS: usize = 32;
+/// A connection serves one request, within this time.
+const LIFETIME: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Starts to serve at `address`. The caller sets the returned monitor as soon as the node runs.
+pub async fn start(address: Option<&Endpoint>) -> Result<Arc<OnceLock<Arc<Monitor>>>, Failure> {
+    let monitor = Arc::<OnceLock<_>>::default();
+    let Some(address) = address else { return Ok(monitor) };
+    let unusable = |error| {
+        let next = "give --metrics-listen a free port on an address of this machine";
+        Failure::new(format!("cannot listen on {address} for metrics"), error, next)
+    };
+    let listener = TcpListener::bind(address.as_str()).await.map_err(unusable)?;
+    tracing::info!(address = %listener.local_addr().map_err(unusable)?, "serving metrics and probes");
+    tokio::spawn(accept(listener, monitor.clone()));
+    Ok(monitor)
+}
+
+async fn accept(listener: TcpListener, monitor: Arc<OnceLock<Arc<Monitor>>>) {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= CONNECTIONS {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((socket, _)) => drop(connections.spawn(tokio::time::timeout(LIFETIME, serve(socket, monitor.clone())))),
+            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn serve(socket: TcpStream, monitor: Arc<OnceLock<Arc<Monitor>>>) {
+    let monitor = &monitor;
+    let answer = |request: Request<body::Incoming>| async move {
+        Ok::<_, Infallible>(pages::for_machines(monitor.get(), &request.map(drop)).await)
+    };
+    // An error concerns only this client.
+    let _ = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service_fn(answer)).await;
+}

@@ -1,0 +1,98 @@
+//! HTTP beside gRPC: probes, metrics and the console, on the node's own port.
+//!
+//! ```text
+//! mod        tells gRPC, gRPC-Web and pages apart
+//! pages      `/livez`, `/readyz`, `/metrics`, and the console's files
+//! listener   the address of `--metrics-listen`
+//! console/   the console, a page that makes gRPC-Web calls
+//! ```
+//!
+//! The console has no API of its own. Its calls pass the same admission as any client's, so rights, limits and the audit
+//! log apply to it alike.
+//!
+//! # Why another site's page cannot call a node
+//!
+//! A browser reaches loopback and private networks, and may hold a user's certificate.
+//! - A call must have a gRPC content type. A page may send that to another origin only after a preflight, and the node
+//!   grants none.
+//! - A site can point its own name at a node's address, and so become its origin. With TLS, the node's certificate does
+//!   not fit that name. Without TLS, a gRPC-Web call must name an IP address, `localhost` or the node's own host.
+//! - A browser speaks HTTP/2 only over TLS, and plain gRPC needs HTTP/2.
+
+pub mod listener;
+mod pages;
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::future::{BoxFuture, Either};
+use futures::{FutureExt, TryFutureExt};
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::http::uri::Authority;
+use hyper::{Request, Response, StatusCode, Version};
+use tonic::body::Body;
+use tonic_web::GrpcWebLayer;
+use tower::{Layer, Service};
+
+use crate::access::caller::Proof;
+use crate::monitor::Monitor;
+use crate::services::admission::origin_of;
+use crate::services::bodies::ResponseBody;
+
+/// The layer in front of the admission.
+#[derive(Clone)]
+pub struct Front<S> {
+    pub monitor: Arc<Monitor>,
+    pub grpc: S,
+}
+
+type Answer = Result<Response<ResponseBody>, Infallible>;
+
+impl<S> Service<Request<Body>> for Front<S>
+where
+    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible, Future: Send + 'static> + Clone,
+{
+    type Response = Response<ResponseBody>;
+    type Error = Infallible;
+    type Future = Either<S::Future, BoxFuture<'static, Answer>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.grpc.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], |value| value.as_bytes());
+        let is_web = content_type.starts_with(b"application/grpc-web");
+        if !is_web && content_type.starts_with(b"application/grpc") && request.version() == Version::HTTP_2 {
+            return Either::Left(self.grpc.call(request));
+        }
+        let answer = if !is_web {
+            let (monitor, request) = (self.monitor.clone(), request.map(drop));
+            async move { Ok(pages::on_own_port(&monitor, &request).await.map(Body::new)) }.boxed()
+        } else if self.is_called_by_own_name(&request) {
+            GrpcWebLayer::new().layer(self.grpc.clone()).call(request).boxed()
+        } else {
+            let why = "without TLS, a browser must name this node by its IP address, its advertised host or localhost";
+            std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, why).map(Body::new))).boxed()
+        };
+        Either::Right(answer.map_ok(|response| response.map(ResponseBody::from)).boxed())
+    }
+}
+
+impl<S> Front<S> {
+    fn is_called_by_own_name(&self, request: &Request<Body>) -> bool {
+        if !matches!(origin_of(request).1.proof, Proof::Plain) {
+            return true;
+        }
+        let host_of = |address: &[u8]| Some(Authority::try_from(address).ok()?.host().to_ascii_lowercase());
+        let named = request.headers().get(HOST).map(|host| host.as_bytes());
+        let named =
+            named.or(request.uri().authority().map(|authority| authority.as_str().as_bytes())).and_then(host_of);
+        let identity = self.monitor.node.engine().identity();
+        let own =
+            [identity.advertise.as_str(), &identity.listen, "localhost"].map(|address| host_of(address.as_bytes()));
+        named.is_some_and(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || own.contains(&Some(host)))
+    }
+}

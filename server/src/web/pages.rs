@@ -1,0 +1,108 @@
+//! `/livez`, `/readyz`, `/metrics`, and the console's files.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use calamus_replication::error::reason;
+use http_body_util::Full;
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
+
+use crate::access::Caller;
+use crate::access::caller::Proof;
+use crate::access::calls::SCRAPE;
+use crate::monitor::Monitor;
+use crate::monitor::exposition::Format;
+use crate::services::admission::origin_of;
+
+pub type Page = Response<Full<Bytes>>;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The console: path, content type and content.
+const FILES: &[(&str, &str, &[u8])] = &[
+    ("/", "text/html; charset=utf-8", include_bytes!("console/index.html")),
+    ("/console/style.css", "text/css; charset=utf-8", include_bytes!("console/style.css")),
+    ("/console/main.js", SCRIPT, include_bytes!("console/main.js")),
+    ("/console/schema.pb", "application/x-protobuf", calamus_proto::FILE_DESCRIPTOR_SET),
+];
+
+/// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+const OPENING: &str = "this node is opening its directory";
+
+/// Answers a request on the node's own port. With TLS, the metrics need the same right as the status.
+pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
+    let (origin, path) = (origin_of(request).1, request.uri().path());
+    if path == "/metrics"
+        && let Err(refusal) =
+            Caller::admit(&monitor.access, (origin.address, &origin.proof), &SCRAPE, request.headers())
+    {
+        let why = if refusal.reason == reason::TLS_REQUIRED { "this node requires TLS" } else { &refusal.message };
+        return text(
+            StatusCode::FORBIDDEN,
+            &format!("{why}\nscrape with a user's certificate, or use --metrics-listen"),
+        );
+    }
+    match FILES.iter().find(|(file, ..)| *file == path).filter(|_| only_reads(request)) {
+        Some(_) if matches!(origin.proof, Proof::Plain) && !monitor.access.allows_plain() => {
+            text(StatusCode::FORBIDDEN, "this node requires TLS: open the same address with https://")
+        }
+        Some((_, content_type, content)) => page(StatusCode::OK, content_type, *content),
+        None => for_machines(Some(monitor), request).await,
+    }
+}
+
+/// Answers probes and scrapes. There is no monitor until the node has opened its directory.
+pub async fn for_machines(monitor: Option<&Arc<Monitor>>, request: &Request<()>) -> Page {
+    if !only_reads(request) {
+        let mut refusal =
+            text(StatusCode::METHOD_NOT_ALLOWED, "pages take GET; a gRPC call needs its content type and HTTP/2");
+        refusal.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return refusal;
+    }
+    match (request.uri().path(), monitor) {
+        // A node restarts itself when that helps. No restart from outside restores a quorum, or shortens a recovery.
+        ("/livez", _) => text(StatusCode::OK, "alive"),
+        ("/readyz" | "/metrics", None) => text(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {OPENING}")),
+        ("/readyz", Some(monitor)) => match &*monitor.not_ready.lock() {
+            Some(why) => text(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {why}")),
+            None => text(StatusCode::OK, "ready"),
+        },
+        ("/metrics", Some(monitor)) => metrics(monitor, request).await,
+        _ => text(StatusCode::NOT_FOUND, "there is no such page; try /metrics, /livez or /readyz"),
+    }
+}
+
+fn only_reads(request: &Request<()>) -> bool {
+    matches!(*request.method(), Method::GET | Method::HEAD)
+}
+
+async fn metrics(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
+    if monitor.calls.now().is_none() {
+        return text(StatusCode::NOT_FOUND, "this node runs with --no-metrics");
+    }
+    let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+    let format = Format::accepted_by(accept.unwrap_or_default());
+    match monitor.read(move |monitor| monitor.metrics(format)).await {
+        Some(metrics) => page(StatusCode::OK, format.content_type(), metrics),
+        None => text(StatusCode::SERVICE_UNAVAILABLE, "the metrics cannot be read now; the node's log may say why"),
+    }
+}
+
+pub fn text(status: StatusCode, line: &str) -> Page {
+    page(status, "text/plain; charset=utf-8", format!("{line}\n"))
+}
+
+fn page(status: StatusCode, content_type: &'static str, content: impl Into<Bytes>) -> Page {
+    Response::builder()
+        .status(status)
+        .header(header::CONTENT_TYPE, content_type)
+        .header(header::CONTENT_SECURITY_POLICY, POLICY)
+        .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(header::CACHE_CONTROL, "no-store")
+        .body(Full::new(content.into()))
+        .expect("the headers are valid")
+}
