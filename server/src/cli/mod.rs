@@ -66,6 +66,7 @@ enum Command {
     Data(data::DataCommand),
     /// List the trees.
     Trees(data::trees::TreesArgs),
+    Dump(Box<data::dump::DumpArgs>),
 }
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
@@ -107,5 +108,6 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Watch(args) => watch::run(&args),
         Command::Data(command) => data::run(command),
         Command::Trees(args) => common::block_on(data::trees::run(args)),
+        Command::Dump(args) => common::block_on(data::dump::run(*args)),
     }
 }

@@ -7,6 +7,7 @@ mod cluster;
 mod common;
 mod dev;
 mod drill;
+mod dump;
 mod machine;
 mod manual;
 mod membership;

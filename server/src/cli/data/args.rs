@@ -26,11 +26,15 @@ impl RangeArgs {
         self.prefix.is_some() || self.from.is_some() || self.to.is_some()
     }
 
-    /// Passes the bounds on unchanged, so that the node rejects a start after the end.
     pub(super) fn range(&self, hex: bool) -> Result<KeyRange, Failure> {
+        self.bounds(hex).map(KeyRange::from)
+    }
+
+    /// Passes the bounds on unchanged, so that the node rejects a start after the end.
+    pub(super) fn bounds(&self, hex: bool) -> Result<Range, Failure> {
         let parse = |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
         let (start, end) = (parse(&self.from, "--from")?.into(), parse(&self.to, "--to")?.into());
-        Ok(Range { start, end, prefix: parse(&self.prefix, "--prefix")?.into() }.into())
+        Ok(Range { start, end, prefix: parse(&self.prefix, "--prefix")?.into() })
     }
 }
 

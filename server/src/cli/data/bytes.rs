@@ -19,39 +19,81 @@ pub(in crate::cli) fn parse(text: &str, hex: bool, what: &str) -> Result<Vec<u8>
     })
 }
 
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+/// The two hex digits of each byte.
+static DIGIT_PAIRS: [[u8; 2]; 256] = {
+    let (mut pairs, mut byte) = ([[0; 2]; 256], 0);
+    while byte < 256 {
+        pairs[byte] = [DIGITS[byte >> 4], DIGITS[byte & 15]];
+        byte += 1;
+    }
+    pairs
+};
+/// The value of each hex digit, and 0xff for other bytes.
+static DIGIT_VALUES: [u8; 256] = {
+    let (mut values, mut value) = ([0xff; 256], 0);
+    while value < 16 {
+        values[DIGITS[value] as usize] = value as u8;
+        values[DIGITS[value].to_ascii_uppercase() as usize] = value as u8;
+        value += 1;
+    }
+    values
+};
+
 /// Decodes hex digits. Spaces are not allowed.
 pub(super) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
-    let digit = |(at, c): (usize, char)| {
-        let value = c.to_digit(16).ok_or_else(|| format!("`{c}` at position {at} is not a hex digit"))?;
-        Ok(u8::try_from(value).expect("a hex digit is below 16"))
-    };
-    let digits = text.chars().enumerate().map(digit).collect::<Result<Vec<u8>, String>>()?;
-    if !digits.len().is_multiple_of(2) {
-        return Err(format!("{} digits are not a whole number of bytes", digits.len()));
+    let (pairs, odd) = text.as_bytes().as_chunks::<2>();
+    // The loop has no branch, because a dump has gigabytes of digits.
+    let (mut bytes, mut all) = (vec![0; pairs.len()], 0);
+    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
+        let (high, low) = (DIGIT_VALUES[*high as usize], DIGIT_VALUES[*low as usize]);
+        all |= high | low;
+        *byte = high << 4 | low;
     }
-    Ok(digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+    if all < 16 && odd.is_empty() {
+        return Ok(bytes);
+    }
+    Err(match text.chars().enumerate().find(|(_, c)| !c.is_ascii_hexdigit()) {
+        Some((at, c)) => format!("`{c}` at position {at} is not a hex digit"),
+        None => format!("{} digits are not a whole number of bytes", text.len()),
+    })
 }
 
 pub(in crate::cli) fn to_hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+    let mut digits = Vec::new();
+    push_hex(&mut digits, bytes);
+    String::from_utf8(digits).expect("hex digits are ASCII")
+}
+
+/// Appends the hex digits of `bytes`.
+pub(super) fn push_hex(out: &mut Vec<u8>, bytes: &[u8]) {
+    let start = out.len();
+    out.resize(start + 2 * bytes.len(), 0);
+    for (pair, byte) in out[start..].as_chunks_mut().0.iter_mut().zip(bytes) {
+        *pair = DIGIT_PAIRS[*byte as usize];
+    }
+}
+
+/// Appends `text` as a JSON string.
+pub(super) fn push_json_string(out: &mut Vec<u8>, text: &str) {
+    serde_json::to_writer(out, text).expect("writing to memory cannot fail");
 }
 
 /// Escapes backslashes, control characters and invalid UTF-8, so that distinct byte strings give distinct single lines.
 pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
     let mut line = String::with_capacity(bytes.len());
-    let push_hex = |line: &mut String, bytes: &[u8]| {
+    let push_escaped = |line: &mut String, bytes: &[u8]| {
         bytes.iter().for_each(|byte| write!(line, "\\x{byte:02x}").expect("writing to a string cannot fail"));
     };
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
                 '\\' | '\t' | '\n' | '\r' => line.extend(c.escape_default()),
-                c if c.is_control() => push_hex(&mut line, c.encode_utf8(&mut [0; 4]).as_bytes()),
+                c if c.is_control() => push_escaped(&mut line, c.encode_utf8(&mut [0; 4]).as_bytes()),
                 c => line.push(c),
             }
         }
-        push_hex(&mut line, chunk.invalid());
+        push_escaped(&mut line, chunk.invalid());
     }
     line
 }

@@ -47,6 +47,10 @@ pub struct FakeState {
     pub expired: u64,
     /// Transactions larger than this many bytes are delayed.
     pub slow_above: Option<usize>,
+    /// Each of the next scans breaks after this many entries.
+    pub broken_scans: VecDeque<usize>,
+    /// The number of entries that scans have sent.
+    pub scanned: usize,
 }
 
 impl FakeState {
@@ -213,17 +217,22 @@ impl Kv for Fake {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
-        let prefix = request.range.unwrap_or_default().prefix;
-        let state = self.state.lock().unwrap();
-        let inside = |((tree, key), _): &(&(String, Bytes), _)| *tree == request.tree && key.starts_with(&prefix);
-        let entries: Vec<Entry> = state
-            .map
-            .iter()
-            .filter(inside)
-            .map(|((_, key), (value, version))| Entry { key: key.clone(), value: value.clone(), version: *version })
-            .collect();
-        let chunk = ScanResponse { entries, read_point: Some(ReadPoint::default()) };
-        Ok(Response::new(futures::stream::iter([Ok(chunk)]).boxed()))
+        let mut state = self.state.lock().unwrap();
+        let broken_after = state.broken_scans.pop_front();
+        let entry = |place: (String, Bytes)| {
+            let (value, version) = state.map[&place].clone();
+            Entry { key: place.1, value, version }
+        };
+        let keys = state.keys_in(&request.tree, &request.range.unwrap_or_default());
+        let entries: Vec<Entry> = keys.into_iter().take(broken_after.unwrap_or(usize::MAX)).map(entry).collect();
+        state.scanned += entries.len();
+        let read_point = Some(ReadPoint { txn_id: state.txns, ..ReadPoint::default() });
+        let failure = futures::stream::iter(broken_after).then(|_| async {
+            // Lets the server send the chunk first.
+            tokio::task::yield_now().await;
+            Err(status(false, true))
+        });
+        Ok(Response::new(futures::stream::iter([Ok(ScanResponse { entries, read_point })]).chain(failure).boxed()))
     }
 
     async fn list_trees(&self, _: Request<ListTreesRequest>) -> Result<Response<ListTreesResponse>, Status> {

@@ -7,12 +7,14 @@
 mod args;
 pub(super) mod bytes;
 mod del;
+pub(super) mod dump;
 mod get;
 mod input;
 mod load;
 mod put;
 mod scan;
 mod session;
+mod spreadsheet;
 pub(super) mod trees;
 mod txn;
 mod txn_json;
@@ -53,7 +55,7 @@ pub enum DataCommand {
     /// Run a transaction described in JSON.
     #[command(after_long_help = txn_json::HELP)]
     Txn(txn::TxnArgs),
-    /// Load JSON documents from a file or stdin.
+    /// Load JSON documents, a CSV table or a dump, from a file or stdin.
     Load(load::LoadArgs),
     /// Close a session that --session opened.
     Session(session::SessionCommandArgs),

@@ -61,7 +61,7 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
     let (mut count, mut others, mut first_other) = (0, 0, None);
     // If the scan breaks, the entries so far are printed before the error.
     while let Some(entry) = entries.next_entry().await.or_else(|error| flush(out).and_then(|()| Err(failed(error))))? {
-        let line = if args.jsonl { document(&entry) } else { Some(line(args, &entry).into_bytes()) };
+        let line = if args.jsonl { document(&entry.value) } else { Some(line(args, &entry).into_bytes()) };
         let Some(line) = line else {
             others += 1;
             first_other.get_or_insert(entry.key);
@@ -79,13 +79,13 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
     flush(out)?;
     let what = format!("not all values are JSON documents: {count} were printed, {others} were left out");
     let why = format!("the first of them is under the key `{}`", bytes::shorten(&bytes::escape(&key)));
-    let next = "`calamus scan --json` prints every entry, and `calamus load --entries` reads that format";
+    let next = "`calamus dump` writes every entry, and `calamus load --entries` reads that format";
     Err(Failure::new(what, why, next))
 }
 
 /// The value as one line, if it is a JSON object.
-fn document(entry: &KeyValue) -> Option<Vec<u8>> {
-    let text = std::str::from_utf8(&entry.value).ok()?.trim_ascii().as_bytes();
+pub(super) fn document(value: &[u8]) -> Option<Vec<u8>> {
+    let text = std::str::from_utf8(value).ok()?.trim_ascii().as_bytes();
     let is_whole = json::object(text, "", true).is_ok_and(|object| object.end == text.len());
     is_whole.then(|| [&json::on_one_line(text.to_vec())[..], b"\n"].concat())
 }

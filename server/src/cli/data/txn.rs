@@ -1,12 +1,11 @@
 //! `calamus txn [FILE]`
 
-use std::io::{self, Cursor};
 use std::path::PathBuf;
 
 use calamus_client::Txn;
 use clap::Args;
 
-use super::input::{Documents, Input, InputError, InputSource, Text, TextOffset};
+use super::input::{Buffer, Documents, Input, InputError, InputSource};
 use super::put::read_all;
 use super::session::{self, SessionArgs};
 use super::txn_json::Description;
@@ -34,8 +33,7 @@ pub struct TxnArgs {
 pub(super) async fn run(args: TxnArgs) -> Result<Exit, Failure> {
     let input = Input::open(&args.file, "txn")?;
     let name = input.source.name.clone();
-    let unreadable = |error: io::Error| Failure::new(format!("cannot read {name}"), error, "check the path");
-    let text = read_all(&mut input.text(0).map_err(unreadable)?, &name)?;
+    let text = read_all(&mut input.text(), &name)?;
     let txn = parse(&name, &text)?;
     let txn = if args.idempotent { txn.idempotent() } else { txn };
     session::run(&args.data, &args.session, "txn", txn, |done| {
@@ -55,8 +53,7 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
     };
     let at = |line: u64, what: &str, next: &str| malformed(format!("{name}, line {line}: {what}"), next);
     let source = InputSource::new(name.to_owned(), "txn");
-    let mut documents =
-        Documents::new(Text::Whole(Box::new(Cursor::new(text.to_owned()))), source, TextOffset::default(), text.len());
+    let mut documents = Documents::new(Buffer::of(text), source, text.len());
     let mut next = || {
         documents.next("").map_err(|bad| match bad {
             InputError::Line { line, what, next } => at(line, &what, &next),

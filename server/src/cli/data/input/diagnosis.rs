@@ -124,14 +124,6 @@ fn unknown(rest: &str, wanted: Expected) -> Diagnosis {
     }
 }
 
-/// Returns a sample word if the text seems to be in a legacy encoding: it has invalid UTF-8, and no valid non-ASCII
-/// character.
-pub(super) fn legacy_word(text: &[u8]) -> Option<String> {
-    let error = std::str::from_utf8(text).err().filter(|error| error.error_len().is_some())?;
-    let is_utf8 = text.utf8_chunks().any(|chunk| !chunk.valid().is_ascii());
-    (!is_utf8).then(|| word(text, error.valid_up_to()))
-}
-
 /// Decodes the word around `at` as Latin-1, which agrees with Windows-1252 on letters. Empty if that gives control characters.
 fn word(text: &[u8], at: usize) -> String {
     let is_word = |byte: &u8| *byte >= 0x80 || byte.is_ascii_alphanumeric();

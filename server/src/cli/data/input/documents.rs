@@ -1,18 +1,16 @@
 //! Splits a text into documents. It accepts JSON lines, multi-line or concatenated objects, and arrays of objects.
 
-use std::io::{self, Read};
 use std::ops::Range;
 
 use super::diagnosis::{self, Diagnosis, Expected};
 use super::json::{self, ScanError};
-use super::{InputSource, Text, formats};
+use super::{Buffer, InputError, InputSource, TextOffset, formats};
 
-const CHUNK_BYTES: usize = 256 << 10;
 /// How much of the input is examined to recognise another format.
 const BEGINNING_BYTES: usize = 4096;
-const BOM: &[u8] = b"\xef\xbb\xbf";
+pub(super) const BOM: &[u8] = b"\xef\xbb\xbf";
 /// Ctrl+Z, with which DOS and the `copy` command of Windows end a text file.
-const END_OF_FILE: u8 = 0x1a;
+pub(super) const END_OF_FILE: u8 = 0x1a;
 
 /// A document as it appears in the input.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,26 +21,6 @@ pub struct RawDocument {
     pub text: Vec<u8>,
     /// The location of the key field's value in `text`.
     pub field: Option<Range<usize>>,
-}
-
-/// A point in the text from which reading can resume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TextOffset {
-    /// The number of preceding bytes.
-    pub offset: u64,
-    /// The number of preceding line breaks.
-    pub lines: u64,
-    /// Whether the point follows an element of an open array.
-    pub in_array: bool,
-}
-
-/// Why reading stopped early.
-#[derive(Debug)]
-pub enum InputError {
-    /// This line is invalid.
-    Line { line: u64, what: String, next: String },
-    /// Reading failed at this line.
-    Io { line: u64, error: io::Error },
 }
 
 /// The tokens that may come next.
@@ -60,36 +38,26 @@ enum ArrayState {
 
 /// A streaming reader of documents. It never holds the whole input in memory.
 pub struct Documents {
-    input: Text,
-    pub source: InputSource,
+    text: Buffer,
+    source: InputSource,
     /// The size limit of a document.
     max_bytes: usize,
-    buffer: Vec<u8>,
-    /// The first unconsumed byte of `buffer`.
-    at: usize,
-    ended: bool,
-    place: TextOffset,
-    after_return: bool,
     state: ArrayState,
     /// The line of the last document, comma or bracket.
-    last_line: u64,
+    pub last_line: u64,
     /// Whether the input has had only whitespace so far.
     pub is_empty: bool,
     has_document: bool,
 }
 
 impl Documents {
-    /// `input` must start at `place`.
-    pub fn new(input: Text, source: InputSource, place: TextOffset, max_bytes: usize) -> Documents {
+    /// Reads from the current place of `text`.
+    pub fn new(text: Buffer, source: InputSource, max_bytes: usize) -> Documents {
+        let place = text.place();
         Documents {
-            input,
+            text,
             source,
             max_bytes,
-            buffer: Vec::new(),
-            at: 0,
-            ended: false,
-            place,
-            after_return: false,
             state: if place.in_array { ArrayState::AfterElement } else { ArrayState::Outside },
             last_line: place.lines + 1,
             is_empty: place.offset == 0,
@@ -99,13 +67,33 @@ impl Documents {
 
     /// The point after the last document, and after its line break if one follows.
     pub fn place(&self) -> TextOffset {
-        TextOffset { in_array: self.state != ArrayState::Outside, ..self.place }
+        TextOffset { in_array: self.state != ArrayState::Outside, ..self.text.place() }
     }
 
     /// Whether the input is an idle pipe, and no further line is buffered.
     pub fn is_idle(&mut self) -> bool {
-        let rest = &self.buffer[self.at..];
-        rest.len() < 4096 && !rest.contains(&b'\n') && self.input.is_idle()
+        self.text.is_idle()
+    }
+
+    /// The error for a well-formed document that cannot be loaded.
+    pub fn invalid(&self, line: u64, Diagnosis { what, next }: Diagnosis) -> InputError {
+        // The suggested filter applies to one document, so map it over the array.
+        let next = if self.place().in_array { next.replace("jq -c '", "jq -c '.[] | ") } else { next };
+        InputError::Line { line, what, next: self.source.advice(&next) }
+    }
+
+    /// A shortcut for a caller that parses documents itself, so that each is scanned only once. If a whole line is
+    /// buffered and `parse` accepts it as one object, returns its number and the result. Otherwise use [`Documents::next`].
+    pub fn next_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> Option<T>) -> Option<(u64, T)> {
+        let rest = self.text.rest();
+        if self.state != ArrayState::Outside || !self.has_document || !rest.starts_with(b"{") {
+            return None;
+        }
+        let length = memchr::memchr2(b'\n', b'\r', rest).filter(|end| rest[*end] == b'\n')?;
+        let parsed = parse(&rest[..length])?;
+        self.last_line = self.text.line_at(0);
+        self.text.consume(length + 1);
+        Some((self.last_line, parsed))
     }
 
     /// Returns the next document with `field` located in it, or `None` at the end.
@@ -114,19 +102,19 @@ impl Documents {
     /// If the input is invalid or unreadable. The caller must then stop.
     pub fn next(&mut self, field: &str) -> Result<Option<RawDocument>, InputError> {
         loop {
-            if self.at == self.buffer.len() && !self.read_more()? {
+            if self.text.rest().is_empty() && !self.text.read_more()? {
                 return self.end();
             }
-            let byte = self.buffer[self.at];
+            let byte = self.text.rest()[0];
             match (byte, self.state) {
                 // The record separator of `jq --seq` counts as whitespace.
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x1e, _) => {
-                    self.consume(1);
+                    self.text.consume(1);
                     continue;
                 }
                 // Concatenated files may each start with a byte-order mark.
-                (0xef, _) if self.peek(BOM.len())? == BOM => {
-                    self.consume(BOM.len());
+                (0xef, _) if self.text.peek(BOM.len())? == BOM => {
+                    self.text.consume(BOM.len());
                     continue;
                 }
                 (0 | END_OF_FILE, ArrayState::Outside) => {
@@ -147,92 +135,56 @@ impl Documents {
                 }
             }
             self.is_empty = false;
-            self.last_line = self.place.lines + 1;
-            self.consume(1);
+            self.last_line = self.text.line_at(0);
+            self.text.consume(1);
         }
     }
 
     fn document(&mut self, field: &str) -> Result<RawDocument, InputError> {
         self.is_empty = false;
         let object = loop {
-            let text = &self.buffer[self.at..];
-            match json::object(text, field, self.ended) {
+            let text = self.text.rest();
+            match json::object(text, field, self.text.has_ended()) {
                 Ok(object) => break object,
                 Err(ScanError::Bad { at, cause }) => return Err(self.bad(at, cause)),
-                Err(ScanError::Incomplete) if text.len() > self.max_bytes || self.ended => {
+                Err(ScanError::Incomplete) if text.len() > self.max_bytes || self.text.has_ended() => {
                     return Err(self.unterminated());
                 }
-                Err(ScanError::Incomplete) => drop(self.read_more()?),
+                Err(ScanError::Incomplete) => drop(self.text.read_more()?),
             }
         };
-        let text = self.buffer[self.at..self.at + object.end].to_vec();
+        let text = self.text.rest()[..object.end].to_vec();
         if let Err(error) = std::str::from_utf8(&text) {
             return Err(self.not_utf8(error.valid_up_to()));
         }
-        let line = self.place.lines + 1;
+        let line = self.text.line_at(0);
         if text.len() > self.max_bytes {
             return Err(self.unterminated());
         }
-        self.consume(object.end);
-        self.last_line = self.place.lines + 1;
+        self.text.consume(object.end);
+        self.last_line = self.text.line_at(0);
         self.has_document = true;
         self.state = if self.state == ArrayState::Outside { ArrayState::Outside } else { ArrayState::AfterElement };
         // Consume the line break too, if it is already buffered.
-        let rest = &self.buffer[self.at..];
+        let rest = self.text.rest();
         let blanks = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
         if rest.get(blanks) == Some(&b'\n') {
-            self.consume(blanks + 1);
+            self.text.consume(blanks + 1);
         }
         Ok(RawDocument { line, text, field: object.field })
-    }
-
-    fn consume(&mut self, bytes: usize) {
-        let passed = &self.buffer[self.at..self.at + bytes];
-        self.place.lines += line_ends(passed, self.after_return);
-        self.after_return = passed.last().map_or(self.after_return, |last| *last == b'\r');
-        self.place.offset += bytes as u64;
-        self.at += bytes;
-    }
-
-    /// Reads more input, and returns whether there was any. For a long document it doubles the buffer, which keeps the
-    /// total cost of reparsing linear. For a short one it returns after one read, because a pipe may then go idle.
-    fn read_more(&mut self) -> Result<bool, InputError> {
-        self.buffer.drain(..self.at);
-        self.at = 0;
-        let before = self.buffer.len();
-        let enough = if before < CHUNK_BYTES { before + 1 } else { before * 2 };
-        while !self.ended && self.buffer.len() < enough {
-            let length = self.buffer.len();
-            self.buffer.resize(length + CHUNK_BYTES, 0);
-            let read = self.input.read(&mut self.buffer[length..]);
-            self.buffer.truncate(length + read.as_ref().copied().unwrap_or(0));
-            match read {
-                Ok(count) => self.ended = count == 0,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(InputError::Io { line: self.place.lines + 1, error }),
-            }
-        }
-        Ok(self.buffer.len() > before)
-    }
-
-    /// Returns the next `bytes` bytes, or fewer at the end, without consuming them.
-    fn peek(&mut self, bytes: usize) -> Result<&[u8], InputError> {
-        while self.buffer.len() - self.at < bytes && self.read_more()? {}
-        let end = self.buffer.len().min(self.at + bytes);
-        Ok(&self.buffer[self.at..end])
     }
 
     /// Skips trailing Ctrl+Z and NUL bytes. Some programs and file systems pad the last block with NULs.
     fn skip_padding(&mut self) -> Result<(), InputError> {
         loop {
-            let rest = &self.buffer[self.at..];
+            let rest = self.text.rest();
             let count =
                 rest.iter().take_while(|byte| matches!(**byte, 0 | END_OF_FILE) || byte.is_ascii_whitespace()).count();
             if count < rest.len() {
                 return Err(self.unexpected()?);
             }
-            self.consume(count);
-            if !self.read_more()? {
+            self.text.consume(count);
+            if !self.text.read_more()? {
                 return Ok(());
             }
         }
@@ -249,14 +201,14 @@ impl Documents {
 
     /// Whether the input has a recognised format other than JSON.
     fn is_other_format(&mut self) -> Result<bool, InputError> {
-        Ok(formats::text(self.peek(BEGINNING_BYTES)?).is_some())
+        Ok(formats::text(self.text.peek(BEGINNING_BYTES)?).is_some())
     }
 
     /// Diagnoses unexpected text between documents.
     fn unexpected(&mut self) -> Result<InputError, InputError> {
         const NESTED: &str = "an array within an array, where a document belongs";
         let (has_document, state) = (self.has_document, self.state);
-        let beginning = self.peek(BEGINNING_BYTES)?.to_vec();
+        let beginning = self.text.peek(BEGINNING_BYTES)?.to_vec();
         if !has_document && state == ArrayState::Outside {
             let format = formats::binary(&beginning).or_else(|| formats::text(&beginning));
             let format = format.or_else(|| formats::unknown_binary(&beginning));
@@ -313,7 +265,7 @@ impl Documents {
 
     /// The error for a document that is unterminated or too large.
     fn unterminated(&self) -> InputError {
-        let text = &self.buffer[self.at..];
+        let text = self.text.rest();
         let cause = if text.len() > self.max_bytes {
             let what = format!("the document that begins here has more than {} MiB", self.max_bytes >> 20);
             Diagnosis::new(what, "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE")
@@ -326,31 +278,20 @@ impl Documents {
 
     /// The error for a syntax problem within a document. Invalid UTF-8 before it takes precedence.
     fn bad(&self, at: usize, cause: Diagnosis) -> InputError {
-        let text = &self.buffer[self.at..];
+        let text = self.text.rest();
         invalid_utf8(&text[..(at + 4).min(text.len())]).map_or_else(|| self.bad_at(at, cause), |at| self.not_utf8(at))
     }
 
     fn not_utf8(&self, at: usize) -> InputError {
-        self.bad_at(at, diagnosis::encoding(&self.buffer, self.at + at))
+        self.bad_at(at, self.text.encoding_at(at))
     }
 
-    fn bad_at(&self, at: usize, Diagnosis { what, next }: Diagnosis) -> InputError {
-        let lines = self.place.lines + line_ends(&self.buffer[self.at..self.at + at], self.after_return);
-        InputError::Line { line: lines + 1, what, next: self.source.advice(&next) }
+    fn bad_at(&self, at: usize, cause: Diagnosis) -> InputError {
+        self.source.bad_line(&self.text, at, cause)
     }
 }
 
 /// The offset of the first invalid UTF-8 sequence. An incomplete character at the end does not count.
-fn invalid_utf8(text: &[u8]) -> Option<usize> {
+pub(super) fn invalid_utf8(text: &[u8]) -> Option<usize> {
     std::str::from_utf8(text).err().filter(|error| error.error_len().is_some()).map(|error| error.valid_up_to())
-}
-
-/// Counts line breaks: LF, CR or CRLF.
-fn line_ends(text: &[u8], mut after_return: bool) -> u64 {
-    let ends = text.iter().filter(|byte| {
-        let is_end = **byte == b'\r' || (**byte == b'\n' && !after_return);
-        after_return = **byte == b'\r';
-        is_end
-    });
-    ends.count() as u64
 }

@@ -1,8 +1,10 @@
 //! Recognises file formats other than JSON. The advice is usually a command whose output can be loaded.
 
-use super::diagnosis::{self, Diagnosis};
+use super::diagnosis::Diagnosis;
 
-const SAVE_AS_CSV: &str = "save the sheet as CSV (UTF-8) and load that file to get the conversion command";
+const SAVE_AS_CSV: &str = "save the sheet as CSV (UTF-8), and load that file";
+/// The advice for a table where JSON was expected.
+pub(super) const LOAD_TABLE: &str = "load it with --key COLUMN, and name its separator with --separator";
 const NO_DATA: &str = "export the data itself, as JSON or CSV";
 
 /// Binary formats as (offset, magic bytes, description, advice).
@@ -64,8 +66,12 @@ pub(super) fn binary(head: &[u8]) -> Option<Diagnosis> {
             () => Diagnosis::new("a zip archive", "unzip -p FILE"),
         });
     }
-    let fits =
-        |(at, bytes, ..): &&(usize, &[u8], &str, &str)| head.get(*at..).is_some_and(|rest| rest.starts_with(bytes));
+    // A table may begin like a format: `ORCID,name`.
+    let is_text = !head.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
+    let fits = |(at, bytes, ..): &&(usize, &[u8], &str, &str)| {
+        let is_word = bytes.iter().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+        head.get(*at..).is_some_and(|rest| rest.starts_with(bytes)) && !(is_word && is_text)
+    };
     if let Some((_, _, what, advice)) = BINARY.iter().find(fits) {
         return Some(Diagnosis::new(*what, *advice));
     }
@@ -129,8 +135,12 @@ pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
     }
     let is_cell = |line: &&str| line.trim().chars().all(|c| c.is_alphanumeric() || "_-.@".contains(c));
     let is_column = lines.len() > 1 && first.starts_with(char::is_alphabetic) && lines.iter().all(is_cell);
-    let advice = r#"jq -Rc 'rtrimstr("\r") as $name | inputs | rtrimstr("\r") | {($name): .}' FILE"#;
-    is_column.then(|| Diagnosis::new("CSV with one column", advice))
+    is_column.then(|| Diagnosis::new("CSV with one column", LOAD_TABLE))
+}
+
+/// Whether [`text`] has recognised a table.
+pub(super) fn is_table(format: &Diagnosis) -> bool {
+    format.next == LOAD_TABLE
 }
 
 fn is_yaml(line: &str) -> bool {
@@ -205,32 +215,13 @@ fn table(beginning: &[u8]) -> Option<Diagnosis> {
         };
         (0..lines.len()).find(is_names).map(|at| (lines[at].0, separator))
     };
-    let (above, separator) = ['\t', ';', ',', '|'].into_iter().filter_map(names).min_by_key(|(above, _)| *above)?;
+    let (_, separator) = ['\t', ';', ',', '|'].into_iter().filter_map(names).min_by_key(|(above, _)| *above)?;
     let kind = if separator == '\t' { "TSV (a table with tabs)" } else { "CSV" };
-    let mut what = match separator {
+    let what = match separator {
         ',' | '\t' => kind.to_owned(),
         separator => format!("{kind} with `{separator}` between its fields"),
     };
-    let mut encoding = "ENCODING";
-    if let Some(word) = diagnosis::legacy_word(beginning) {
-        encoding = "cp1252";
-        what.push_str(&format!(", and not in UTF-8: if it is in Windows-1252, as Excel saves it, it has `{word}`"));
-    }
-    let open = format!("open(sys.argv[1], encoding=\"{encoding}\", newline=\"\")");
-    let (import, open) = match above {
-        0 => ("", open),
-        above => (", itertools", format!("itertools.islice({open}, {above}, None)")),
-    };
-    let delimiter = match separator {
-        ',' => String::new(),
-        '\t' => ", delimiter=\"\\t\"".to_owned(),
-        separator => format!(", delimiter=\"{separator}\""),
-    };
-    let advice = format!(
-        "python3 -c 'import csv, json, sys{import}; [print(json.dumps(row, ensure_ascii=False)) \
-         for row in csv.DictReader({open}{delimiter}, skipinitialspace=True) if any(row.values())]' FILE"
-    );
-    Some(Diagnosis::new(what, advice))
+    Some(Diagnosis::new(what, LOAD_TABLE))
 }
 
 #[cfg(test)]
@@ -262,8 +253,8 @@ mod tests {
             ("INSERT INTO t VALUES (1, 2);\nINSERT INTO t VALUES (3, 4);", "SQL"),
             ("version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1", "Git LFS"),
             ("[main]\nname = \"a\"\n", "settings"),
-            ("Cities,,\n,,\nid,city,n\na,Bern,1\n", ", 2, None)"),
-            ("# Exported: today\r\n\r\nid;city\r\na;Bern\r\n", ", 2, None)"),
+            ("Cities,,\n,,\nid,city,n\na,Bern,1\n", "CSV"),
+            ("# Exported: today\r\n\r\nid;city\r\na;Bern\r\n", "CSV"),
             ("id,tags\n1,a;b\n2,c;d\n", "CSV"),
             ("1 INFO {\"id\":1,\"n\":1}\n2 INFO {\"id\":2,\"n\":1}\n", "sed 's/"),
             ("window.cities = [ {\n  \"id\": 1", "sed '1s/"),
@@ -308,7 +299,6 @@ mod tests {
         }
         assert_eq!(binary(b"{\"id\":1}"), None);
         assert!(unknown_binary(b"\x82\xa2id\x01").is_some() && unknown_binary(b"Z\xfcrich\r\n").is_none());
-        let old = text(b"id;city\r\na;Z\xfcrich\r\n").unwrap();
-        assert!(old.what.contains("`Zürich`") && old.next.contains("cp1252"), "{old:?}");
+        assert_eq!(binary(b"ORCID,name\r\n"), None);
     }
 }

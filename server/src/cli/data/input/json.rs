@@ -42,7 +42,7 @@ pub fn object(text: &[u8], field: &str, whole: bool) -> Result<Object, ScanError
 
 /// Removes the whitespace between the tokens of a multi-line object. Returns a one-line object unchanged.
 pub fn on_one_line(mut text: Vec<u8>) -> Vec<u8> {
-    if text.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
+    if memchr::memchr2(b'\n', b'\r', &text).is_some() {
         let (mut quoted, mut escaped) = (false, false);
         text.retain(|byte| {
             quoted ^= *byte == b'"' && !escaped;

@@ -1,15 +1,19 @@
-//! The input of `load` and `txn`: JSON from a file or stdin, in the encodings and layouts that common tools produce.
+//! The input of `load` and `txn`: JSON or CSV from a file or stdin, in the encodings and layouts that common tools produce.
 //!
 //! | file | role |
 //! | --- | --- |
 //! | `mod` | opens the input, detects gzip and the encoding, rejects binary files |
 //! | `utf16` | converts UTF-16 to UTF-8 |
 //! | `pipe` | reads a pipe, and detects when it is idle |
+//! | `buffer` | holds the text being parsed, and counts its lines |
+//! | `csv` | finds the header of a table, and reads its rows |
 //! | `documents` | splits the text into documents: JSON lines, arrays, or multi-line objects |
 //! | `json` | scans one document for its end and its key field |
 //! | `diagnosis` | explains syntax errors |
 //! | `formats` | recognises other file formats, and suggests a conversion |
 
+mod buffer;
+pub(super) mod csv;
 mod diagnosis;
 mod documents;
 mod formats;
@@ -18,21 +22,22 @@ mod pipe;
 mod utf16;
 
 use std::fs::File;
-use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom};
+use std::io::{self, Cursor, IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
 
+pub(super) use buffer::{Buffer, InputError, TextOffset};
 pub(super) use diagnosis::Diagnosis;
-pub(super) use documents::{Documents, InputError, RawDocument, TextOffset};
+pub(super) use documents::{Documents, RawDocument};
 pub(super) use pipe::Text;
 
 use self::utf16::Utf16;
 use crate::cli::{Exit, Failure};
 
-/// Python's name for UTF-8 with an optional byte-order mark. Such input needs no conversion.
-const UTF_8: &str = "utf-8-sig";
+/// The encoding that needs no conversion.
+const UTF_8: &str = "UTF-8";
 /// Enough to detect the encoding of a text.
 const HEAD_BYTES: usize = 16;
 /// Enough to recognise a binary format.
@@ -61,7 +66,7 @@ impl Input {
         let unreadable = |error: io::Error| Failure::new(format!("cannot read {name}"), error, "check the path");
         let (file, file_bytes) = if is_stdin {
             if io::stdin().is_terminal() {
-                eprintln!("calamus: reading JSON from the terminal; Ctrl+D ends it");
+                eprintln!("calamus: reading from the terminal; Ctrl+D ends it");
             }
             (File::from(io::stdin().as_fd().try_clone_to_owned().map_err(unreadable)?), None)
         } else {
@@ -81,7 +86,8 @@ impl Input {
         };
         let plain = file.try_clone().map_err(unreadable)?;
         let (reader, encoding, is_gzip) = decode(Box::new(plain)).map_err(unreadable)?.map_err(|format| {
-            let why = format!("`calamus {command}` takes JSON as text; nothing was written");
+            let takes = if command == "txn" { "JSON" } else { "JSON or CSV" };
+            let why = format!("`calamus {command}` takes {takes} as text; nothing was written");
             let next = InputSource::new(name.clone(), command).advice(&format.next);
             let exit = if command == "txn" { Exit::Usage } else { Exit::Failed };
             Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
@@ -90,17 +96,17 @@ impl Input {
         Ok(Input { source, file, file_bytes, is_plain: encoding == UTF_8 && !is_gzip, reader })
     }
 
-    /// Returns the decoded text, starting at offset `from`.
-    pub fn text(mut self, from: u64) -> io::Result<Text> {
-        if self.file_bytes.is_none() && from == 0 {
-            return Ok(Text::pipe(self.reader));
+    /// Returns the decoded text.
+    pub fn text(self) -> Text {
+        if self.file_bytes.is_none() { Text::pipe(self.reader) } else { Text::Whole(self.reader) }
+    }
+
+    /// Returns the decoded text, for a parser.
+    pub fn buffer(self) -> Buffer {
+        match self.file_bytes {
+            Some(_) => Buffer::new(Text::Whole(self.reader), self.is_plain.then_some(self.file)),
+            None => Buffer::new(self.text(), None),
         }
-        if self.is_plain && from > 0 {
-            self.file.seek(SeekFrom::Start(from))?;
-            return Ok(Text::Whole(Box::new(self.file)));
-        }
-        io::copy(&mut self.reader.by_ref().take(from), &mut io::sink())?;
-        Ok(Text::Whole(self.reader))
     }
 }
 
@@ -111,7 +117,7 @@ pub(super) struct InputSource {
     pub name: String,
     /// `load` or `txn`.
     pub command: &'static str,
-    /// Python's name for the encoding.
+    /// The encoding, as `iconv` names it.
     encoding: &'static str,
     is_gzip: bool,
 }
@@ -122,10 +128,20 @@ impl InputSource {
         InputSource { name, command, encoding: UTF_8, is_gzip: false }
     }
 
-    /// Completes advice. If it is a command on `FILE`, fills in the file and `ENCODING`, and pipes the output into
-    /// `calamus`.
+    /// Whether the name ends as that of a table does.
+    fn is_named_csv(&self) -> bool {
+        let name = self.name.to_lowercase();
+        [".csv", ".tsv"].iter().any(|extension| name.trim_end_matches(".gz").ends_with(extension))
+    }
+
+    /// The error for the line of byte `at` in the rest of `text`.
+    fn bad_line(&self, text: &Buffer, at: usize, Diagnosis { what, next }: Diagnosis) -> InputError {
+        InputError::Line { line: text.line_at(at), what, next: self.advice(&next) }
+    }
+
+    /// Completes advice. If it is a command on `FILE`, fills in the file, and pipes the output into `calamus`.
     pub fn advice(&self, advice: &str) -> String {
-        if self.command == "txn" && advice.starts_with("make JSON lines") {
+        if self.command == "txn" && (advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE) {
             return "`calamus load` is for tables; `calamus txn --help` shows the format of a transaction".to_owned();
         }
         if !advice.contains("FILE") {
@@ -139,15 +155,9 @@ impl InputSource {
         };
         // The suggested tools read neither gzip nor UTF-16, so the shell converts the file for them.
         let file = if self.is_gzip { format!("<(gzip -dc {file})") } else { file };
-        let file = match self.encoding {
-            _ if advice.contains("ENCODING") => file,
-            "utf-16" => format!("<(iconv -f UTF-16 -t UTF-8 {file})"),
-            "utf-16-le" => format!("<(iconv -f UTF-16LE -t UTF-8 {file})"),
-            "utf-16-be" => format!("<(iconv -f UTF-16BE -t UTF-8 {file})"),
-            _ => file,
-        };
+        let file = if self.encoding == UTF_8 { file } else { format!("<(iconv -f {} -t UTF-8 {file})", self.encoding) };
         let note = if advice.contains("jq -c") { JQ_NOTE } else { "" };
-        let advice = advice.replace("ENCODING", self.encoding).replace("FILE", &file);
+        let advice = advice.replace("FILE", &file);
         format!("{advice} | calamus {} - ...{note}", self.command)
     }
 }
@@ -194,13 +204,13 @@ fn decode(mut reader: Box<dyn Read + Send>) -> io::Result<Result<Decoded, Diagno
         [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] | [b'{' | b'[', 0, 0, 0] | [0, 0, 0, b'{' | b'['] => {
             return refused("in UTF-32", "iconv -f UTF-32 -t UTF-8 FILE");
         }
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "utf-16",
-        // No byte-order mark: rely on JSON starting with ASCII characters.
-        [1..=0xff, 0, 1..=0xff, 0] => "utf-16-le",
-        [0, 1..=0xff, 0, 1..=0xff] => "utf-16-be",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "UTF-16",
+        // No byte-order mark: rely on the text starting with ASCII characters.
+        [1..=0xff, 0, 1..=0xff, 0] => "UTF-16LE",
+        [0, 1..=0xff, 0, 1..=0xff] => "UTF-16BE",
         _ => UTF_8,
     };
-    let is_big_endian = head.starts_with(b"\xfe\xff") || encoding == "utf-16-be";
+    let is_big_endian = head.starts_with(b"\xfe\xff") || encoding == "UTF-16BE";
     let whole = Cursor::new(head).chain(reader);
     reader = if encoding == UTF_8 { Box::new(whole) } else { Box::new(Utf16::new(whole, is_big_endian)) };
     Ok(Ok((reader, encoding, is_gzip)))

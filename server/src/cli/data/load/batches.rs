@@ -5,11 +5,11 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::document::Form;
 use super::keys::{Keys, LastSeen};
+use super::reader::Reader;
 use super::spill::{Merge, Runs};
 use super::window::{self, Window};
-use crate::cli::data::input::{Diagnosis, Documents, InputError, TextOffset};
+use crate::cli::data::input::{InputError, TextOffset};
 
 /// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -75,8 +75,7 @@ impl Batch {
 
 /// Produces the batches of an input.
 pub(super) struct Batches {
-    documents: Documents,
-    form: Form,
+    reader: Reader,
     limits: Limits,
     keys: Keys,
     number: u64,
@@ -89,6 +88,8 @@ pub(super) struct Batches {
     end: TextOffset,
     /// The offset from which documents are sorted, and the memory for that in bytes.
     sorting: Option<(u64, u64)>,
+    /// The last key, as long as all keys ascend. Until then, the input needs no sorting.
+    ascending: Option<Bytes>,
     /// The rest of the current window.
     sorted: VecDeque<Batch>,
     /// The merge that yields the next windows.
@@ -98,10 +99,11 @@ pub(super) struct Batches {
 }
 
 impl Batches {
-    pub fn new(documents: Documents, form: Form, limits: Limits, keys: Keys, loaded: u64) -> Batches {
+    pub fn new(reader: Reader, limits: Limits, keys: Keys, loaded: u64) -> Batches {
         assert!(limits.documents > 0, "a batch must hold at least one document");
         let (number, kept, ended, end, sorting, sorted, merge, failure) = Default::default();
-        Batches { documents, form, limits, keys, number, kept, ended, loaded, end, sorting, sorted, merge, failure }
+        let ascending = Some(Bytes::new());
+        Batches { reader, limits, keys, number, kept, ended, loaded, end, sorting, ascending, sorted, merge, failure }
     }
 
     /// Sets whether a large input is sorted: see [`window`].
@@ -111,29 +113,22 @@ impl Batches {
 
     /// Whether the input had only whitespace.
     pub fn is_empty(&self) -> bool {
-        self.documents.is_empty
+        self.reader.is_empty()
     }
 
     fn document(&mut self) -> Result<Option<(Document, TextOffset)>, InputError> {
         if let Some(kept) = self.kept.take() {
             return Ok(Some(kept));
         }
-        let Some(found) = self.documents.next(self.form.field())? else { return Ok(None) };
-        let line = found.line;
-        let place = self.documents.place();
-        let invalid = |Diagnosis { what, next }| {
-            // The suggested filter applies to one document, so map it over the array.
-            let next = if place.in_array { next.replace("jq -c '", "jq -c '.[] | ") } else { next };
-            InputError::Line { line, what, next: self.documents.source.advice(&next) }
-        };
-        let (key, value) = self.form.entry(found).map_err(invalid)?;
-        Ok(Some((Document { key, value, line, earlier_line: None }, place)))
+        let Some((document, place)) = self.reader.next()? else { return Ok(None) };
+        self.ascending = self.ascending.take().filter(|last| *last < document.key).map(|_| document.key.clone());
+        Ok(Some((document, place)))
     }
 
     /// Returns the next batch, or `None` at the end. After an error, the caller must stop.
     pub fn next_batch(&mut self) -> Result<Option<Batch>, InputError> {
         let next = match self.sorting {
-            Some((from, memory)) if self.end.offset >= from => self.next_sorted(memory)?,
+            Some((from, memory)) if self.end.offset >= from && self.ascending.is_none() => self.next_sorted(memory)?,
             _ => self.next_in_file()?,
         };
         let Some(mut batch) = next else { return Ok(None) };
@@ -206,7 +201,7 @@ impl Batches {
         let mut batch = Batch::default();
         while !self.ended && batch.documents.len() < self.limits.documents {
             // Send a partial batch when a pipe goes idle.
-            if !batch.documents.is_empty() && self.documents.is_idle() {
+            if !batch.documents.is_empty() && self.reader.is_idle() {
                 break;
             }
             let Some((document, place)) = self.document()? else {
@@ -232,20 +227,18 @@ impl Batches {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Cursor;
-
     use tokio::sync::watch;
 
     use super::*;
-    use crate::cli::data::input::{InputSource, Text};
+    use crate::cli::data::input::{Buffer, InputSource};
+    use crate::cli::data::load::reader::Reading;
 
     fn open(text: &[u8], documents: usize, bytes: usize) -> Batches {
         let source = InputSource::new("in".to_owned(), "load");
-        let text = Text::Whole(Box::new(Cursor::new(text.to_owned())));
-        let documents_in = Documents::new(text, source, TextOffset::default(), 1 << 20);
-        let form = Form::Documents { key: "id".to_owned() };
+        let reading = Reading { key: Some("id"), ..Reading::default() };
+        let reader = Reader::open(Buffer::of(text), &source, reading, TextOffset::default()).unwrap();
         let keys = Keys::new(watch::channel(0).1);
-        Batches::new(documents_in, form, Limits { documents, bytes }, keys, 0)
+        Batches::new(reader, Limits { documents, bytes }, keys, 0)
     }
 
     fn cut(text: &[u8], documents: usize, bytes: usize) -> Vec<Batch> {
@@ -284,6 +277,14 @@ mod tests {
         assert_eq!(sort_and_check(1_200 << 10), 2, "windows with many equal keys are not merged");
         assert_eq!(sort_and_check(256 << 10), 1, "eight windows are merged");
         assert_eq!(sort_and_check(64 << 10), 2, "a merge takes at most 16 of the 30 windows");
+    }
+
+    #[test]
+    fn ascending_keys_are_sent_as_they_are_read() {
+        let mut batches = open(b"id\n1\n2\n3\n4\n5\n0\n7\n6\n", 2, 1 << 20);
+        batches.sorting = Some((1, 1 << 20));
+        let scattered = std::iter::from_fn(|| batches.next_batch().unwrap()).map(|batch| batch.is_scattered);
+        assert_eq!(scattered.collect::<Vec<_>>(), [false, false, false, true]);
     }
 
     #[test]

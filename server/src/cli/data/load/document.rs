@@ -1,80 +1,19 @@
 //! Extracts the key and value of a document, and suggests a fix if it has no usable key.
 
-use bytes::Bytes;
-use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::cli::data::bytes::{from_json, shorten};
+use crate::cli::data::bytes::shorten;
 use crate::cli::data::input::{Diagnosis, RawDocument, json};
-
-/// How to interpret the objects of the input.
-#[derive(Clone, Debug)]
-pub(super) enum Form {
-    /// Documents; this field is the key.
-    Documents { key: String },
-    /// Entries, as `scan --json` prints them.
-    Entries,
-}
-
-/// One line of `scan --json`. The hex fields are exact; the text fields are for readability.
-#[derive(Deserialize)]
-struct ScannedEntry {
-    key: Option<String>,
-    key_hex: Option<String>,
-    value: Option<String>,
-    value_hex: Option<String>,
-}
 
 /// A byte-order mark. Some converters mistake it for part of the first field name.
 const BOM: char = '\u{feff}';
 const ANOTHER_KEY: &str = "give the document a key, or name another field with --key";
 
-impl Form {
-    /// The field to look for in each document.
-    pub fn field(&self) -> &str {
-        match self {
-            Form::Documents { key } => key,
-            Form::Entries => "key",
-        }
-    }
-
-    /// The size limit of one object. It exceeds the value limit to allow for whitespace and hex digits.
-    pub fn max_bytes(&self) -> usize {
-        match self {
-            Form::Documents { .. } => 4 * MAX_VALUE_BYTES,
-            Form::Entries => 9 * MAX_VALUE_BYTES,
-        }
-    }
-
-    /// Returns the key and value to write.
-    pub fn entry(&self, found: RawDocument) -> Result<(Bytes, Bytes), Diagnosis> {
-        let (key, value) = match self {
-            Form::Documents { key: field } => {
-                let at = found.field.ok_or_else(|| {
-                    Diagnosis::new(format!("there is no field `{field}`"), missing_key_advice(field, &found.text))
-                })?;
-                (key(field, &found.text[at])?, json::on_one_line(found.text))
-            }
-            Form::Entries => entry(&found.text)?,
-        };
-        let name = self.field();
-        if key.is_empty() {
-            return Err(Diagnosis::new(
-                format!("field `{name}` is empty"),
-                "give the document a key, or name another field",
-            ));
-        }
-        if key.len() > MAX_KEY_BYTES {
-            let what = format!("field `{name}` has {} bytes, the limit of a key is {MAX_KEY_BYTES}", key.len());
-            return Err(Diagnosis::new(what, "shorten it, or name another field with --key"));
-        }
-        if value.len() > MAX_VALUE_BYTES {
-            let what = format!("the document has more than {MAX_VALUE_BYTES} bytes, the limit of a value");
-            return Err(Diagnosis::new(what, "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE"));
-        }
-        Ok((key.into(), value.into()))
-    }
+/// Returns the key and value to write. The key is in `field`.
+pub(super) fn entry(field: &str, found: RawDocument) -> Result<(Vec<u8>, Vec<u8>), Diagnosis> {
+    let missing = || Diagnosis::new(format!("there is no field `{field}`"), missing_key_advice(field, &found.text));
+    let at = found.field.ok_or_else(missing)?;
+    Ok((key(field, &found.text[at])?, json::on_one_line(found.text)))
 }
 
 /// Converts a field's JSON to a key: the content of a string, or the exact digits of an integer.
@@ -149,6 +88,9 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_slice(text) else {
         return "name another field with --key".to_owned();
     };
+    if fields.contains_key("calamus_dump") {
+        return "this is a dump: load it with --entries instead of --key".to_owned();
+    }
     let in_list = |path: String| format!("if the documents are in the list `{path}`: jq -c '{path}[]' FILE");
     if let Some(path) = list(&fields, 0) {
         return in_list(path);
@@ -181,17 +123,4 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
         true => "the document is empty: remove it".to_owned(),
         false => format!("name another one with --key, or add it; there are: {}", names.join(", ")),
     }
-}
-
-fn entry(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Diagnosis> {
-    let form = "with --entries, lines are as `calamus scan --json` prints them; load documents with --key FIELD";
-    let invalid = |what: String| Diagnosis::new(what, form);
-    let entry: ScannedEntry =
-        serde_json::from_slice(text).map_err(|_| invalid("this is not an entry of a tree".to_owned()))?;
-    let bytes = |name: &str, text: Option<String>, hex: Option<String>| {
-        from_json(name, text, hex)
-            .map_err(invalid)?
-            .ok_or_else(|| invalid(format!("there is neither `{name}` nor `{name}_hex`")))
-    };
-    Ok((bytes("key", entry.key, entry.key_hex)?, bytes("value", entry.value, entry.value_hex)?))
 }

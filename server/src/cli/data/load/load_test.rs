@@ -78,6 +78,45 @@ async fn all_encodings_and_layouts_load_the_same_documents() {
     }
 }
 
+#[tokio::test]
+async fn the_rows_of_a_table_become_objects_of_strings() {
+    let fake = Fake::start().await;
+    let table = "Cities;;\r\n;;\r\nid;city;n\r\n007;\"Zürich\r\n\"\"ZH\"\"\";1,50\r\n";
+    let expected = vec![("007".to_owned(), r#"{"id":"007","city":"Zürich\r\n\"ZH\"","n":"1,50"}"#.to_owned())];
+    for content in [table.into(), utf16(&format!("\u{feff}{table}"), false), gzip(table.as_bytes())] {
+        assert_eq!(load(&fake, &content, &[]).await, (expected.clone(), None));
+    }
+}
+
+#[tokio::test]
+async fn a_table_resumes_after_a_corrected_row() {
+    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let position = dir.path().join("position");
+    let flags = ["--entries", "--batch", "1", "--position", position.to_str().unwrap()];
+    let (held, message) = load(&fake, b"key;value\na;\"1\n\"\nb;2;3\n", &flags).await;
+    assert!(held.len() == 1 && message.as_ref().unwrap().contains("line 4"), "{message:?}");
+    let resumed = load(&fake, b"key;value\na;\"1\n\"\nb;2\n", &flags).await;
+    assert_eq!(resumed, (vec![("b".to_owned(), "2".to_owned())], None));
+}
+
+#[tokio::test]
+async fn a_dump_that_is_not_whole_is_refused() {
+    let fake = Fake::start().await;
+    let begin = "{\"calamus_dump\":{\"format\":1}}\n";
+    let (entry, end) = ("{\"key\":\"a\",\"value\":\"\"}\n", "{\"calamus_dump_end\":{\"entries\":1}}\n");
+    assert_eq!(load(&fake, [begin, entry, end].concat().repeat(2).as_bytes(), &["--entries"]).await.1, None);
+    for (lines, cause) in [
+        (&[begin, entry][..], "line 2: the dump is cut off after 1 entries"),
+        (&[begin, entry, begin, entry, end], "line 3: the dump is cut off"),
+        (&[begin, end], "written with 1 entries, but has 0"),
+        (&[entry, end], "its first line is missing"),
+        (&[&begin.replace('1', "2")], "has format 2"),
+    ] {
+        let message = load(&fake, lines.concat().as_bytes(), &["--entries"]).await.1.unwrap();
+        assert!(message.contains(cause), "{message}");
+    }
+}
+
 /// Counts the line numbers in a message.
 fn lines_named(message: &str) -> usize {
     message.split("line ").skip(1).filter(|after| after.starts_with(|c: char| c.is_ascii_digit())).count()
@@ -149,8 +188,11 @@ async fn invalid_input_reports_one_line_and_one_cause_and_writes_nothing() {
         (b"{\"data\":[{\"id\":1}],\"next\":2}".into(), "line 1", "jq -c '.data[]'"),
         (cp1252("{\"id\":1}\n{\"id\":\"Zürich\"}\n"), "line 2", "Windows-1252"),
         ([LINES.as_bytes(), &cp1252("{\"id\":\"Zürich\"}")].concat(), "line 3", "though other letters"),
-        (b"id,city\na,Bern\n".into(), "line 1", "csv.DictReader"),
-        (utf16("\u{feff}id\tcity\r\na\tBern\r\n", false), "line 1", "encoding=\"utf-16\""),
+        (b"name,city\na,Bern\n".into(), "line 1", "no column `id`"),
+        (utf16("\u{feff}id\tcity\r\na\tBern\r\n\tGraz\r\n", false), "line 3", "column `id` is empty"),
+        (b"INSERT INTO t (n, id, city) VALUES (1, 2, 3);\n".into(), "line 1", "SQL"),
+        (b"// cities\n{\n  \"fields\": [\"n\", \"id\", \"city\"]\n}".into(), "line 1", "a comment"),
+        (b"{\"calamus_dump\":{\"format\":1}}\n".into(), "line 1", "--entries"),
         (b"<!DOCTYPE html>\n<html><body>502 Bad Gateway".into(), "line 1", "a web page"),
         (b"- id: a\n  city: Bern\n".into(), "line 1", "YAML"),
     ];
@@ -292,7 +334,7 @@ async fn office_files_and_mixed_encodings_are_recognised() {
         (&br#""{""id"":1}""#[..], "spreadsheet"),
         (br"{\rtf1\ansi}", "RTF"),
         (&mixed, "appended"),
-        (b"id\n1\n2\n", "one column"),
+        (b"name\n1\n2\n", "this row has: name"),
     ] {
         let message = load(&fake, file, &[]).await.1.unwrap();
         assert!(message.contains(named), "{message}");

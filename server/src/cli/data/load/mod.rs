@@ -1,7 +1,7 @@
 //! `calamus load FILE --tree T --key FIELD`
 //!
-//! Each document becomes a value, and one of its fields becomes the key. Several workers send batches of documents
-//! concurrently, one transaction per batch. Guarantees:
+//! Each JSON document or CSV row becomes a value, and one of its fields becomes the key. With `--entries`, the input has
+//! the keys and values themselves. Several workers send batches concurrently, one transaction per batch. Guarantees:
 //! - A batch is validated before it is sent. A bad line ends the load before its batch, and the error names the line.
 //! - A batch is retried until it commits. A session ensures that it runs only once.
 //! - If documents share a key, the last one in the file wins, and the duplicates are counted: see `send`.
@@ -9,10 +9,12 @@
 
 mod batches;
 mod document;
+mod entries;
 mod keys;
 #[cfg(test)]
 mod load_test;
 mod position;
+mod reader;
 mod send;
 mod spill;
 mod summary;
@@ -27,24 +29,28 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::batches::{Batches, Limits};
-use self::document::Form;
 use self::keys::Keys;
 use self::position::{Position, PrefixHash};
+use self::reader::{Reader, Reading};
 use self::summary::Summary;
-use super::input::{Documents, Input, InputError, TextOffset};
-use super::{DataArgs, next_step};
+use super::input::{Input, InputError, TextOffset};
+use super::{DataArgs, next_step, spreadsheet};
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure};
 
 /// A resumed load rereads the part that is already loaded, to detect duplicate keys, unless that part is larger than
 /// this.
 const MAX_REREAD_BYTES: u64 = 256 << 20;
+/// The default of `--batch` for JSON documents.
+const DOCUMENTS_PER_BATCH: u32 = 100;
+/// The default of `--batch` for entries and tables, which come in bulk.
+const ROWS_PER_BATCH: u32 = 2_000;
 
 /// Options of `load`.
 #[derive(Clone, Debug, Args)]
 pub struct LoadArgs {
-    /// The input: JSON lines, an array, or multi-line documents; UTF-8 or UTF-16, optionally gzipped. `-` (the default)
-    /// is stdin.
+    /// The input: JSON (lines, an array, or multi-line documents) or CSV with a header; UTF-8 or UTF-16, optionally
+    /// gzipped. `-` (the default) is stdin.
     #[arg(default_value = "-")]
     file: PathBuf,
     #[arg(hide = true)]
@@ -52,15 +58,21 @@ pub struct LoadArgs {
     /// The tree to load the documents into.
     #[arg(long)]
     tree: String,
-    /// The field to use as each document's key. It must be a string or an integer.
+    /// The field or CSV column to use as each document's key. A field must be a string or an integer.
     #[arg(long, value_name = "FIELD", required_unless_present = "entries")]
     key: Option<String>,
-    /// Load the output of `scan --json`, restoring arbitrary keys and values byte for byte.
+    /// Load keys and values byte for byte: the output of `dump` or `scan --json`, or CSV with the columns key and value.
     #[arg(long, conflicts_with = "key")]
     entries: bool,
-    /// Documents per transaction (fewer if they are large).
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    batch: u32,
+    /// The input is CSV with this separator: ',', ';', '|' or tab. By default, the header shows it.
+    #[arg(long, value_parser = spreadsheet::separator, value_name = "CHARACTER")]
+    separator: Option<u8>,
+    /// Remove the apostrophes that `dump --for-spreadsheet` put before cells of CSV.
+    #[arg(long)]
+    from_spreadsheet: bool,
+    /// Documents per transaction (fewer if they are large). By default 100 JSON documents, or 2000 entries or rows.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    batch: Option<u32>,
     /// The number of concurrent transactions. With 1, documents commit in the order of the input.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: u32,
@@ -116,16 +128,21 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     let plain = (args.position.is_some() && input.is_plain).then(|| PrefixHash::new(&input.file));
     let plain = plain.transpose().map_err(|error| unreadable(args, &error))?;
     let sender = send::Sender { client, args, acknowledged, plain, bar: bar.clone() };
-    let form = args.key.clone().map_or(Form::Entries, |key| Form::Documents { key });
     let (source, loaded) = (input.source.clone(), position.offset);
     let place = if loaded <= MAX_REREAD_BYTES { TextOffset::default() } else { position.place() };
     // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client keeps the file's order.
     let may_sort = input.file_bytes.is_some() && args.position.is_none() && args.clients > 1;
-    let text = input.text(place.offset).map_err(|error| unreadable(args, &error))?;
-    let documents = Documents::new(text, source.clone(), place, form.max_bytes());
-    let limits = Limits::new(args.batch, args.clients);
-    let batches = |keys: Keys| Batches::new(documents, form, limits, keys, loaded).sorting(may_sort);
-    let (summary, stopped) = sender.send_all(batches, position).await;
+    let reading = Reading { key: args.key.as_deref(), separator: args.separator, is_guarded: args.from_spreadsheet };
+    let (summary, stopped) = match Reader::open(input.buffer(), &source, reading, place) {
+        Ok(reader) => {
+            let usual = if matches!(reader, Reader::Documents { .. }) { DOCUMENTS_PER_BATCH } else { ROWS_PER_BATCH };
+            let (limits, header_line) = (Limits::new(args.batch.unwrap_or(usual), args.clients), reader.header_line());
+            let batches = |keys: Keys| Batches::new(reader, limits, keys, loaded).sorting(may_sort);
+            let (summary, stopped) = sender.send_all(batches, position).await;
+            (Summary { header_line, ..summary }, stopped)
+        }
+        Err(error) => (Summary::new(position.lines), Some(LoadError::Input(error))),
+    };
     bar.finish_and_clear();
     finish(args, &source.name, &summary, stopped)
 }
@@ -133,8 +150,9 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
 /// Returns the position at which the load starts.
 fn position(client: &Client, args: &LoadArgs, input: &Input) -> Result<Position, Failure> {
     let Some(path) = &args.position else { return Ok(Position::default()) };
-    let key = args.key.as_deref().unwrap_or("--entries");
-    let begin = Position::of(&input.file, &args.tree, key, &client.topology().cluster_id);
+    let guard = if args.from_spreadsheet { " --from-spreadsheet" } else { "" };
+    let key = format!("{}{guard}", args.key.as_deref().unwrap_or("--entries"));
+    let begin = Position::of(&input.file, &args.tree, &key, &client.topology().cluster_id);
     let begin = begin.map_err(|error| unreadable(args, &error))?;
     Position::resume(path, begin, &input.file, input.is_plain).map_err(|why| {
         let what = format!("cannot resume from position file {}", path.display());

@@ -33,6 +33,9 @@ pub(super) struct Position {
     /// Whether `offset` is inside an array.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     in_array: bool,
+    /// If `offset` is inside a dump: the number of its entries before it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    in_dump: Option<u64>,
     /// XXH3-128 of all bytes before `offset`. It allows the user to fix or extend the input after that offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     acknowledged_hash: Option<String>,
@@ -79,11 +82,11 @@ impl Position {
     }
 
     pub fn place(&self) -> TextOffset {
-        TextOffset { offset: self.offset, lines: self.lines, in_array: self.in_array }
+        TextOffset { offset: self.offset, lines: self.lines, in_array: self.in_array, in_dump: self.in_dump }
     }
 
-    pub fn move_to(&mut self, TextOffset { offset, lines, in_array }: TextOffset) {
-        (self.offset, self.lines, self.in_array) = (offset, lines, in_array);
+    pub fn move_to(&mut self, TextOffset { offset, lines, in_array, in_dump }: TextOffset) {
+        (self.offset, self.lines, self.in_array, self.in_dump) = (offset, lines, in_array, in_dump);
     }
 
     /// Reads the saved position and checks that it belongs to the same load as `begin`. Returns `begin` if there is no

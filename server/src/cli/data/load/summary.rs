@@ -37,6 +37,8 @@ pub(super) struct Summary {
     pub same_key_named: Vec<SameKey>,
     /// The input had only whitespace.
     pub is_empty: bool,
+    /// The line of the header, if the input is a table.
+    pub header_line: Option<u64>,
 }
 
 impl Summary {
@@ -55,6 +57,7 @@ impl Summary {
             same_key: 0,
             same_key_named: Vec::new(),
             is_empty: false,
+            header_line: None,
         }
     }
 
@@ -78,7 +81,7 @@ impl Summary {
             "seconds": self.seconds, "p50_ms": self.milliseconds(0.5), "p99_ms": self.milliseconds(0.99),
             "retries": self.retries, "unknown_outcomes_resolved": self.unknown_resolved,
             "resumed_after_line": self.resumed_after_line, "same_key": self.same_key,
-            "same_key_named": named.collect::<Vec<Value>>(), "empty": self.is_empty,
+            "same_key_named": named.collect::<Vec<Value>>(), "empty": self.is_empty, "header_line": self.header_line,
         })
     }
 
@@ -107,8 +110,11 @@ impl Summary {
             (false, 0) => String::new(),
             (false, line) => format!("resumed after line {line}\n"),
         };
+        let header = self.header_line.filter(|line| *line > 1);
+        let header =
+            header.map_or(String::new(), |line| format!("header             line {line}; all above it is skipped\n"));
         format!(
-            "{first}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n{}transactions       {}\n\
+            "{first}{header}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n{}transactions       {}\n\
              latency            p50 {:.1} ms, p99 {:.1} ms\nretries            {}\nunknown outcomes   {} resolved\n",
             self.documents,
             self.bytes as f64 / 1e6,

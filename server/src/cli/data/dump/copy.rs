@@ -1,0 +1,122 @@
+//! Copies a scan to the output, and scans again if it breaks.
+
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use calamus_client::{Client, Entry, Position, ReadError, ScanStream};
+use futures::TryStreamExt;
+use indicatif::{HumanBytes, ProgressBar};
+
+use super::output::Output;
+use super::position::{Mark, Progress};
+use super::resume::scan_rest;
+
+/// The output is written in pieces of about this size. Each ends with a mark.
+const PIECE_BYTES: usize = 1 << 20;
+/// How often the position is saved during the dump. It is also saved after the first piece, and after a failure.
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+/// How many broken scans a dump to a file replaces.
+pub(super) const MAX_RESCANS: u32 = 5;
+
+/// Why a dump ended early.
+#[derive(Debug)]
+pub(super) enum DumpError {
+    /// No scan could be started.
+    Refused(ReadError),
+    /// The scan broke off.
+    Broken(ReadError),
+    /// The format cannot hold this entry.
+    Unfit {
+        key: Bytes,
+        why: &'static str,
+    },
+    Output(io::Error),
+    PositionFile(io::Error),
+}
+
+/// A running dump.
+pub(super) struct Dump<'a> {
+    pub client: &'a Client,
+    pub output: Output,
+    pub progress: Progress,
+    pub position_file: Option<&'a Path>,
+    pub bar: ProgressBar,
+}
+
+/// A complete dump.
+#[derive(Debug)]
+pub(super) struct Dumped {
+    /// The end of the output.
+    pub end: Mark,
+    /// The number of entries that an earlier run wrote, and that were kept.
+    pub kept: u64,
+    pub rescans: u32,
+}
+
+impl Dump<'_> {
+    /// Writes all entries, and completes the output.
+    pub async fn run(&mut self) -> Result<Dumped, DumpError> {
+        // Verify before the scan starts, so that its snapshot is not held meanwhile.
+        let valid = self.output.verify(&self.progress.marks).map_err(DumpError::Output)?;
+        self.progress.marks.truncate(valid);
+        let (mut kept, mut rescans) = (u64::MAX, 0);
+        loop {
+            let scan = scan_rest(self.client, &mut self.progress).await.map_err(DumpError::Refused)?;
+            self.output.rewind(&self.progress.marks).map_err(DumpError::Output)?;
+            let start = self.progress.marks.last().cloned().unwrap_or_default();
+            kept = kept.min(start.entries);
+            match self.copy(scan, start).await {
+                Err(DumpError::Broken(_)) if self.output.is_file() && rescans < MAX_RESCANS => rescans += 1,
+                copied => {
+                    let end = copied?;
+                    self.output.complete().map_err(DumpError::Output)?;
+                    return Ok(Dumped { end, kept, rescans });
+                }
+            }
+        }
+    }
+
+    /// Writes the entries after `at`, and the end of the format. Returns the end of the output.
+    async fn copy(&mut self, mut scan: ScanStream, mut at: Mark) -> Result<Mark, DumpError> {
+        let format = self.progress.job.output;
+        let (mut piece, mut saved) = (Vec::with_capacity(2 * PIECE_BYTES), None::<Instant>);
+        if at.offset == 0 {
+            format.begin(&mut piece, &self.progress.job.tree);
+        }
+        self.bar.set_position(at.entries);
+        while let Some(Entry { key, value, .. }) = scan.try_next().await.map_err(DumpError::Broken)? {
+            // The scan starts with the last key that is already written.
+            if key == at.key {
+                continue;
+            }
+            if let Err(why) = format.entry(&mut piece, &key, &value) {
+                return Err(DumpError::Unfit { key, why });
+            }
+            at.entries += 1;
+            at.bytes += (key.len() + value.len()) as u64;
+            if piece.len() >= PIECE_BYTES {
+                at.key = key.to_vec();
+                (at.offset, at.hash) = self.output.write(&piece).map_err(DumpError::Output)?;
+                piece.clear();
+                self.progress.add(at.clone());
+                self.bar.set_position(at.entries);
+                self.bar.set_message(HumanBytes(at.offset).to_string());
+                if saved.is_none_or(|saved| saved.elapsed() >= SAVE_EVERY) {
+                    self.save().map_err(DumpError::PositionFile)?;
+                    saved = Some(Instant::now());
+                }
+            }
+        }
+        let snapshot = Position { timeline: self.progress.timeline, ..Position::after_txn(self.progress.txn_id) };
+        format.end(&mut piece, at.entries, &snapshot);
+        (at.offset, at.hash) = self.output.write(&piece).map_err(DumpError::Output)?;
+        Ok(at)
+    }
+
+    /// Writes the position file, if there is one.
+    pub fn save(&self) -> io::Result<()> {
+        self.position_file.map_or(Ok(()), |path| self.progress.save(path))
+    }
+}

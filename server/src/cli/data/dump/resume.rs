@@ -1,0 +1,72 @@
+//! Continues a dump from a new snapshot, so that the result still equals the tree at one txn.
+//!
+//! A scan is one snapshot, and ends with its connection. Suppose the output equals the tree at txn A up to key K, and a
+//! new scan from K reads the tree at txn B. Together they equal the tree at B if no transaction after A and up to B
+//! changed a key up to K. The journal lists exactly those transactions, and a watch reads it:
+//!
+//! - If there was no such change, the scan continues the output.
+//! - Otherwise the marks before the lowest changed key equal the tree at B too, and the others are dropped. The argument
+//!   then repeats with B for A, and the last remaining mark for K. Each round drops a mark, so it ends.
+//! - If the journal cannot tell, because it is purged or the database was restored, all marks are dropped. The same
+//!   holds after a range delete, and after the tree was created, dropped or renamed.
+//!
+//! Comparing the keys and versions of the written part would prove less. That takes a second scan with a snapshot of its
+//! own, which misses a key that exists only at B. And a renamed tree may bring the same versions with other values.
+//!
+//! A crash needs no order between the output and the position file: a mark counts only if the output still has its hash.
+
+use std::time::Duration;
+
+use calamus_client::{
+    Change, Client, Position, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent, WatchFrom, range,
+};
+
+use super::position::Progress;
+
+/// How soon a watch without changes reports how far it has read.
+const HEARTBEAT: Duration = Duration::from_millis(50);
+
+/// Starts a scan at the key of the last mark that is still valid, and moves `progress` to that scan's snapshot.
+pub(super) async fn scan_rest(client: &Client, progress: &mut Progress) -> Result<ScanStream, ReadError> {
+    loop {
+        let job = &progress.job;
+        let start = progress.marks.last().map_or(&job.start, |mark| &mark.key);
+        let options = ScanOptions { range: range::between(start.clone(), job.end.clone()), ..ScanOptions::default() };
+        let scan = client.scan(&job.tree, options).await?;
+        let (timeline, txn_id) = (scan.read_point().timeline, scan.read_point().txn_id);
+        let valid = if timeline == progress.timeline && txn_id >= progress.txn_id {
+            unchanged_marks(client, progress, txn_id).await.unwrap_or(0)
+        } else {
+            0
+        };
+        (progress.timeline, progress.txn_id) = (timeline, txn_id);
+        if valid == progress.marks.len() {
+            return Ok(scan);
+        }
+        progress.marks.truncate(valid);
+    }
+}
+
+/// Counts the marks that precede every key which changed after the snapshot of `progress`, up to txn `until`.
+async fn unchanged_marks(client: &Client, progress: &Progress, until: u64) -> Result<usize, WatchError> {
+    let Progress { job, marks, timeline, txn_id, .. } = progress;
+    let Some(last) = marks.last().filter(|_| until > *txn_id) else { return Ok(marks.len()) };
+    let from = WatchFrom::After(Position { timeline: *timeline, ..Position::after_txn(*txn_id) });
+    let mut watch = client.tree(&job.tree).watch(&job.start..=&last.key, from).keys_only().heartbeat(HEARTBEAT);
+    let mut valid = marks.len();
+    while valid > 0 && watch.position().is_none_or(|position| position.txn_id < until) {
+        if let WatchEvent::Txn(txn) = watch.next_event().await?
+            && txn.txn_id <= until
+        {
+            for (_, change) in txn.changes() {
+                valid = match change {
+                    Change::Put { key, .. } | Change::Delete { key } => {
+                        marks[..valid].partition_point(|mark| mark.key[..] < key[..])
+                    }
+                    _ => 0,
+                };
+            }
+        }
+    }
+    Ok(valid)
+}

@@ -1,0 +1,150 @@
+//! Holds the part of the input that is being parsed, and counts the bytes and lines before it.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+
+use super::Text;
+use super::diagnosis::{self, Diagnosis};
+
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// A point in the text from which reading can resume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TextOffset {
+    /// The number of preceding bytes.
+    pub offset: u64,
+    /// The number of preceding line breaks.
+    pub lines: u64,
+    /// Whether the point follows an element of an open array.
+    pub in_array: bool,
+    /// Between the first and last lines of a dump: the number of its entries before the point.
+    pub in_dump: Option<u64>,
+}
+
+/// Why reading stopped early.
+#[derive(Debug)]
+pub enum InputError {
+    /// This line is invalid.
+    Line { line: u64, what: String, next: String },
+    /// Reading failed at this line.
+    Io { line: u64, error: io::Error },
+}
+
+/// A window on the text. It never holds the whole input in memory.
+pub struct Buffer {
+    input: Text,
+    /// The file, if offsets in the text are offsets in it.
+    plain: Option<File>,
+    bytes: Vec<u8>,
+    /// The first unconsumed byte.
+    at: usize,
+    ended: bool,
+    place: TextOffset,
+    after_return: bool,
+}
+
+impl Buffer {
+    /// `input` must be at its start. With `plain`, skipping seeks in that file.
+    pub fn new(input: Text, plain: Option<File>) -> Buffer {
+        let (bytes, at, ended, place, after_return) = Default::default();
+        Buffer { input, plain, bytes, at, ended, place, after_return }
+    }
+
+    /// A buffer for a text in memory.
+    pub fn of(text: &[u8]) -> Buffer {
+        Buffer::new(Text::Whole(Box::new(io::Cursor::new(text.to_owned()))), None)
+    }
+
+    /// The bytes that are read but not consumed.
+    pub fn rest(&self) -> &[u8] {
+        &self.bytes[self.at..]
+    }
+
+    /// Whether nothing follows [`Buffer::rest`].
+    pub fn has_ended(&self) -> bool {
+        self.ended
+    }
+
+    /// The point before [`Buffer::rest`].
+    pub fn place(&self) -> TextOffset {
+        self.place
+    }
+
+    /// The line of byte `at` of the rest, counted from 1.
+    pub fn line_at(&self, at: usize) -> u64 {
+        self.place.lines + line_ends(&self.rest()[..at], self.after_return) + 1
+    }
+
+    /// Explains the invalid UTF-8 at byte `at` of the rest.
+    pub fn encoding_at(&self, at: usize) -> Diagnosis {
+        diagnosis::encoding(&self.bytes, self.at + at)
+    }
+
+    /// Whether the input is an idle pipe, and no further line is buffered.
+    pub fn is_idle(&mut self) -> bool {
+        self.rest().len() < 4096 && !self.rest().contains(&b'\n') && self.would_block()
+    }
+
+    /// Whether the input is an idle pipe.
+    pub fn would_block(&mut self) -> bool {
+        self.input.is_idle()
+    }
+
+    pub fn consume(&mut self, bytes: usize) {
+        let passed = &self.bytes[self.at..self.at + bytes];
+        self.place.lines += line_ends(passed, self.after_return);
+        self.after_return = passed.last().map_or(self.after_return, |last| *last == b'\r');
+        self.place.offset += bytes as u64;
+        self.at += bytes;
+    }
+
+    /// Moves forward to `place`, unless that is already passed.
+    pub fn skip_to(&mut self, place: TextOffset) -> Result<(), InputError> {
+        if place.offset <= self.place.offset {
+            return Ok(());
+        }
+        if let Some(mut file) = self.plain.take() {
+            let sought = file.seek(SeekFrom::Start(place.offset));
+            sought.map_err(|error| InputError::Io { line: place.lines + 1, error })?;
+            *self = Buffer { place, ..Buffer::new(Text::Whole(Box::new(file)), None) };
+        }
+        while self.place.offset < place.offset && !self.peek(1)?.is_empty() {
+            self.consume((place.offset - self.place.offset).min(self.rest().len() as u64) as usize);
+        }
+        self.place = place;
+        Ok(())
+    }
+
+    /// Reads more input, and returns whether there was any. For a long rest it doubles the buffer, which keeps the total
+    /// cost of reparsing linear. For a short one it returns after one read, because a pipe may then go idle.
+    pub fn read_more(&mut self) -> Result<bool, InputError> {
+        self.bytes.drain(..self.at);
+        self.at = 0;
+        let before = self.bytes.len();
+        let enough = if before < CHUNK_BYTES { before + 1 } else { before * 2 };
+        while !self.ended && self.bytes.len() < enough {
+            let length = self.bytes.len();
+            self.bytes.resize(length + CHUNK_BYTES, 0);
+            let read = self.input.read(&mut self.bytes[length..]);
+            self.bytes.truncate(length + read.as_ref().copied().unwrap_or(0));
+            match read {
+                Ok(count) => self.ended = count == 0,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(InputError::Io { line: self.place.lines + 1, error }),
+            }
+        }
+        Ok(self.bytes.len() > before)
+    }
+
+    /// Returns the next `bytes` bytes, or fewer at the end, without consuming them.
+    pub fn peek(&mut self, bytes: usize) -> Result<&[u8], InputError> {
+        while self.rest().len() < bytes && self.read_more()? {}
+        Ok(&self.rest()[..bytes.min(self.rest().len())])
+    }
+}
+
+/// Counts line breaks: LF, CR or CRLF.
+fn line_ends(text: &[u8], after_return: bool) -> u64 {
+    let follows_return = |at: usize| if at == 0 { after_return } else { text[at - 1] == b'\r' };
+    memchr::memchr2_iter(b'\n', b'\r', text).filter(|at| text[*at] == b'\r' || !follows_return(*at)).count() as u64
+}

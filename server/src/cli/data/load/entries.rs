@@ -1,0 +1,73 @@
+//! Reads entries as `dump` and `scan --json` write them, and checks that a dump is whole.
+
+use serde::Deserialize;
+
+use crate::cli::data::bytes::from_json;
+use crate::cli::data::dump::format::ENTRIES_FORMAT;
+use crate::cli::data::input::Diagnosis;
+
+const FORM: &str =
+    "with --entries, lines are as `calamus dump` or `calamus scan --json` write them; load documents with --key FIELD";
+const DUMP_AGAIN: &str = "dump or copy it again; to load an edited or partial dump, remove its `calamus_dump` lines";
+
+/// An entry, or the first or last line of a dump. The hex fields are exact; `scan` adds text fields for readability.
+#[derive(Deserialize)]
+pub(super) struct Line {
+    key: Option<String>,
+    key_hex: Option<String>,
+    value: Option<String>,
+    value_hex: Option<String>,
+    calamus_dump: Option<Begin>,
+    calamus_dump_end: Option<End>,
+}
+
+#[derive(Deserialize)]
+struct Begin {
+    format: u32,
+}
+
+#[derive(Deserialize)]
+struct End {
+    entries: u64,
+}
+
+/// A key and its value.
+pub(super) type Entry = (Vec<u8>, Vec<u8>);
+
+impl Line {
+    pub fn parse(text: &[u8]) -> Result<Line, Diagnosis> {
+        serde_json::from_slice(text).map_err(|_| Diagnosis::new("this is not an entry of a tree", FORM))
+    }
+
+    /// Returns the entry, if the line is one. `in_dump` counts the entries of the dump that has begun and not ended.
+    pub fn entry(self, in_dump: &mut Option<u64>) -> Result<Option<Entry>, Diagnosis> {
+        if let Some(Begin { format }) = self.calamus_dump {
+            if format != ENTRIES_FORMAT {
+                let what = format!("this dump has format {format}, and this program reads format {ENTRIES_FORMAT}");
+                return Err(Diagnosis::new(what, "load it with the version of calamus that wrote it"));
+            }
+            return check_ended(in_dump.replace(0)).map(|()| None);
+        }
+        if let Some(End { entries }) = self.calamus_dump_end {
+            let what = match in_dump.take() {
+                Some(found) if found == entries => return Ok(None),
+                Some(found) => format!("the dump was written with {entries} entries, but has {found}"),
+                None => "a dump ends here, but its first line is missing".to_owned(),
+            };
+            return Err(Diagnosis::new(what, DUMP_AGAIN));
+        }
+        *in_dump = in_dump.map(|entries| entries + 1);
+        Ok(Some((bytes("key", self.key, self.key_hex)?, bytes("value", self.value, self.value_hex)?)))
+    }
+}
+
+/// Fails if a dump has begun and not ended.
+pub(super) fn check_ended(in_dump: Option<u64>) -> Result<(), Diagnosis> {
+    let Some(entries) = in_dump else { return Ok(()) };
+    Err(Diagnosis::new(format!("the dump is cut off after {entries} entries: its last line is missing"), DUMP_AGAIN))
+}
+
+fn bytes(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec<u8>, Diagnosis> {
+    let found = from_json(name, text, hex).map_err(|what| Diagnosis::new(what, FORM))?;
+    found.ok_or_else(|| Diagnosis::new(format!("there is neither `{name}` nor `{name}_hex`"), FORM))
+}
