@@ -7,6 +7,7 @@
 //! readers       opening and dropping read transactions
 //! space         data file growth under random changes
 //! backup        backup, restore, seeding and adding a node
+//! dump          a whole tree out by `dump` and back in by `load`
 //! pacing        commit latency during checkpoints
 //! costs         write overhead of sessions and watchers
 //! transfer      write stalls during leadership transfers
@@ -27,6 +28,7 @@ mod backup;
 mod calamus;
 mod cluster;
 mod costs;
+mod dump;
 mod engine;
 mod etcd;
 mod growth;
@@ -67,6 +69,8 @@ enum Command {
     Space(space::SpaceArgs),
     /// Measure backup, restore and seeding, their effect on writers, and the time to add a node.
     Backup(backup::BackupArgs),
+    /// Time `dump` and `load` of a whole tree, as any bytes and as CSV, and compare the copy.
+    Dump(dump::DumpArgs),
     /// Measure commit latency with and without a concurrent checkpoint.
     Pacing(pacing::PacingArgs),
     /// Measure the write overhead of sessions and watchers on three nodes.
@@ -115,6 +119,7 @@ fn main() -> anyhow::Result<()> {
     match cli.command {
         Command::Cluster(args) => until_ended(cluster::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
+        Command::Dump(args) => until_ended(dump::run(args)),
         Command::Costs(args) => until_ended(costs::run(args)),
         Command::Transfer(args) => until_ended(transfer::run(args)),
         Command::Allocations(args) => until_ended(allocations::run(args)),
