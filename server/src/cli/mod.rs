@@ -73,6 +73,7 @@ enum Command {
     Data(data::DataCommand),
     /// List the trees.
     Trees(data::trees::TreesArgs),
+    Dump(Box<data::dump::DumpArgs>),
 }
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
@@ -121,5 +122,6 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Watch(args) => watch::run(&args),
         Command::Data(command) => data::run(command),
         Command::Trees(args) => common::block_on(data::trees::run(args)),
+        Command::Dump(args) => common::block_on(data::dump::run(*args)),
     }
 }
