@@ -32,6 +32,7 @@ mod dump;
 mod engine;
 mod etcd;
 mod growth;
+mod metrics;
 mod pacing;
 mod postgres;
 mod process;
@@ -71,6 +72,8 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Time `dump` and `load` of a whole tree, as any bytes and as CSV, and compare the copy.
     Dump(dump::DumpArgs),
+    /// What metrics and a scrape a second cost.
+    Metrics(metrics::MetricsArgs),
     /// Measure commit latency with and without a concurrent checkpoint.
     Pacing(pacing::PacingArgs),
     /// Measure the write overhead of sessions and watchers on three nodes.
@@ -119,6 +122,7 @@ fn main() -> anyhow::Result<()> {
     match cli.command {
         Command::Cluster(args) => until_ended(cluster::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
+        Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),
         Command::Costs(args) => until_ended(costs::run(args)),
         Command::Transfer(args) => until_ended(transfer::run(args)),

@@ -114,6 +114,10 @@ impl Timings {
         self.recent.lock().frames.iter().cloned().collect()
     }
 
+    pub fn last_frame_bytes(&self) -> u64 {
+        self.recent.lock().frames.back().map_or(0, |frame| frame.bytes as u64)
+    }
+
     pub fn sync_time(&self, log_id: LogId) -> Option<Duration> {
         self.recent.lock().up_to(log_id).next().filter(|frame| frame.log_id == log_id)?.synced
     }

@@ -301,7 +301,9 @@ impl Engine {
             mended_slots,
             took: started.elapsed(),
         };
-        tracing::info!(?report, directory = %core.directory.display(), "opened");
+        let RecoveryReport { replayed_frames, cut_bytes, took, .. } = report;
+        tracing::info!(directory = %core.directory.display(), replayed_frames, cut_bytes, ?took, "opened");
+        tracing::debug!(?report, "recovery");
         if !core.options.background {
             core.tend_space(&core.store())?;
         }

@@ -100,7 +100,14 @@ fn publish(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
     leadership.send_if_modified(|shown| {
         let changes = *shown != wanted;
         if changes {
-            tracing::info!(?wanted, "leadership");
+            match &wanted {
+                Leadership::Leading { term } => tracing::info!(term = term.0, "this node leads"),
+                Leadership::Following { term, leader: Some(leader) } => {
+                    tracing::info!(term = term.0, leader = leader.name, "this node follows");
+                }
+                Leadership::Following { term, leader: None } => tracing::info!(term = term.0, "no leader is known"),
+                Leadership::Stopped { why } => tracing::info!(why, "this node has left the consensus"),
+            }
             *shown = wanted.clone();
         }
         changes

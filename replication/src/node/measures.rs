@@ -71,7 +71,9 @@ impl Node {
                 if next <= last.index {
                     let held = log.last_purged.map_or(next, |purged| next.max(purged.index.next()));
                     lag.entries = last.index.0 - next.0 + 1;
-                    (lag.bytes, lag.age) = (self.engine().journal_bytes_from(held), timings.age(next));
+                    // The journal measures up to the start of its last frame.
+                    lag.bytes = self.engine().journal_bytes_from(held) + timings.last_frame_bytes();
+                    lag.age = timings.age(next);
                 }
                 lag
             })

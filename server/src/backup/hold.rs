@@ -101,7 +101,7 @@ impl JournalHold {
         loop {
             if self.pin.as_ref().is_some_and(|pin| !self.has_space(pin.from())) {
                 warn!(
-                    target = self.target,
+                    backup_target = self.target,
                     "no disk space to keep the journal for the next backup; back up more often"
                 );
                 self.pin = None;

@@ -99,17 +99,14 @@ fn check(file: &Path) -> Result<Exit, Failure> {
         certificates::load(&config).map(drop)
     };
     check_together().map_err(|failure| {
-        let is_named = |setting: &&Setting| {
-            let (text, flag) = (failure.to_string(), format!("--{}", setting.name.replace('_', "-")));
-            setting.source.starts_with("file, ")
-                && (text.contains(&flag) || setting.value.starts_with('/') && text.contains(&setting.value))
+        let text = failure.to_string();
+        let line_if_named = |Setting { name, value, source }: &Setting| {
+            let is_named = text.contains(&format!("--{}", name.replace('_', "-")))
+                || value.starts_with('/') && text.contains(value);
+            source.strip_prefix("file, ").filter(|_| is_named).map(|line| format!(", {line} ({name})"))
         };
-        let lines = config
-            .settings
-            .iter()
-            .filter(is_named)
-            .map(|one| format!(", {} ({})", &one.source["file, ".len()..], one.name));
-        let what = format!("{}{}: {}", file.display(), lines.collect::<String>(), failure.what);
+        let lines: String = config.settings.iter().filter_map(line_if_named).collect();
+        let what = format!("{}{lines}: {}", file.display(), failure.what);
         Failure { what, exit: Exit::Failed, ..failure }
     })?;
     print(format!("{} is valid\n", file.display()), Exit::Done)

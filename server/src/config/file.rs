@@ -29,9 +29,10 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use calamus_proto::v1::Setting;
 use serde::Deserialize;
-use serde::de::Error;
-use toml::{Spanned, Value};
+use serde::de::{DeserializeOwned, Error};
+use toml::{Spanned, Table, Value};
 
 use super::flags::{self, WrittenFlag};
 use crate::backup::keys::KeySource;
@@ -215,7 +216,7 @@ pub(crate) struct ConfigFile {
     pub settings: Settings,
     care: BTreeMap<String, CareSettings>,
     /// The settings of the targets as written, for `calamus config show`.
-    pub target_lines: Vec<(String, String)>,
+    pub target_lines: Vec<Setting>,
 }
 
 impl ConfigFile {
@@ -236,34 +237,25 @@ impl ConfigFile {
     }
 
     pub(super) fn parse(text: &str) -> Result<ConfigFile, String> {
-        #[derive(Default, Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct Backup {
-            #[serde(default)]
-            targets: BTreeMap<String, WholeTarget>,
-        }
-        #[derive(Deserialize)]
-        struct Tables {
-            #[serde(default)]
-            backup: Backup,
-        }
         let mut top: BTreeMap<Spanned<String>, Value> = toml::from_str(text).map_err(|error| describe(&error, text))?;
-        let backup = top.remove("backup");
+        top.remove("backup");
         let written =
             top.iter().map(|(name, value)| (line_at(text, name.span().start), name.get_ref().as_str(), value));
         let mut file = ConfigFile { flags: flags::read(written)?, ..ConfigFile::default() };
-        let Tables { backup: Backup { targets } } = toml::from_str(text).map_err(|error| describe(&error, text))?;
-        for (name, WholeTarget(settings, care)) in targets {
+        for (name, WholeTarget(settings, care)) in targets_in(text)? {
             node_name(&name)
                 .map_err(|why| format!("the target `{name}`: {}", why.replace("node name", "target's name")))?;
-            let lines = backup.as_ref().and_then(|backup| backup.get("targets")?.get(&name)?.as_table());
-            file.target_lines.extend(lines.into_iter().flatten().map(|(key, value)| {
-                // A command may hold a secret.
-                let value = if key == "key_command" { Some("(not shown)".to_owned()) } else { flags::scalar(value) };
-                (format!("backup.targets.{name}.{key}"), value.unwrap_or_default())
-            }));
             file.settings.backup.targets.insert(name.clone(), settings);
             file.care.insert(name, care);
+        }
+        for (name, entries) in targets_in::<BTreeMap<String, Spanned<Value>>>(text)? {
+            file.target_lines.extend(entries.into_iter().map(|(key, value)| {
+                // A command may hold a secret.
+                let shown =
+                    if key == "key_command" { Some("(not shown)".into()) } else { flags::scalar(value.get_ref()) };
+                let source = flags::in_file(line_at(text, value.span().start));
+                Setting { name: format!("backup.targets.{name}.{key}"), value: shown.unwrap_or_default(), source }
+            }));
         }
         Ok(file)
     }
@@ -283,6 +275,21 @@ impl ConfigFile {
     }
 }
 
+/// Reads each table under `backup.targets` as a `T`, and ignores the flags.
+fn targets_in<T: DeserializeOwned>(text: &str) -> Result<BTreeMap<String, T>, String> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Backup<T> {
+        targets: Option<BTreeMap<String, T>>,
+    }
+    #[derive(Deserialize)]
+    struct Tables<T> {
+        backup: Option<Backup<T>>,
+    }
+    let tables: Tables<T> = toml::from_str(text).map_err(|error| describe(&error, text))?;
+    Ok(tables.backup.and_then(|backup| backup.targets).unwrap_or_default())
+}
+
 /// The number of the line that holds this offset, from 1.
 fn line_at(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
@@ -291,12 +298,17 @@ fn line_at(text: &str, offset: usize) -> usize {
 /// Names the line and its setting, but does not quote the line: it may hold a secret.
 fn describe(error: &toml::de::Error, text: &str) -> String {
     let Some(number) = error.span().map(|span| line_at(text, span.start)) else { return error.message().to_owned() };
-    let setting = text.lines().nth(number - 1).and_then(|line| line.split_once('=')).map(|(name, _)| name.trim());
+    let (setting, value) = text.lines().nth(number - 1).and_then(|line| line.split_once('=')).unzip();
+    let setting = setting.map(str::trim);
+    let is_bare = |value: &str| {
+        !value.trim_start().starts_with(['"', '\'', '[', '{']) && format!("v ={value}").parse::<Table>().is_err()
+    };
+    let hint = if value.is_some_and(is_bare) { "; text needs quotes" } else { "" };
     if setting.is_some_and(flags::exists) && error.message().starts_with("unknown field") {
         return format!("line {number} ({}): a flag must stand above the first `[table]`", setting.unwrap_or_default());
     }
     let setting = setting.filter(|name| !name.contains(' ')).map(|name| format!(" ({name})")).unwrap_or_default();
-    format!("line {number}{setting}: {}", error.message().trim_end())
+    format!("line {number}{setting}: {}{hint}", error.message().trim_end())
 }
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character, so the position of a

@@ -124,11 +124,14 @@ pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConf
     let matches = command.clone().try_get_matches_from(arguments).map_err(wrong)?;
     let mut config = ServeConfig::from_arg_matches(&matches).map_err(wrong)?;
     config.settings = command.get_arguments().filter_map(|arg| setting(arg, &matches, &file)).collect();
-    let from_file =
-        |(name, value): &(String, String)| Setting { name: name.clone(), value: value.clone(), source: "file".into() };
-    config.settings.extend(file.target_lines.iter().map(from_file));
+    config.settings.extend(file.target_lines.iter().cloned());
     (config.arguments, config.file) = (Some(arguments.to_vec()), Some(file));
     Ok(config)
+}
+
+/// The source of a setting in this line of the file.
+pub(super) fn in_file(line: usize) -> String {
+    format!("file, line {line}")
 }
 
 fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting> {
@@ -137,7 +140,7 @@ fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting
     let source = match (matches.value_source(id), file.flags.iter().find(|flag| flag.long == long)) {
         (Some(ValueSource::CommandLine), _) => "flag".to_owned(),
         (Some(ValueSource::EnvVariable), _) => format!("variable {}", arg.get_env()?.display()),
-        (_, Some(flag)) => format!("file, line {}", flag.line),
+        (_, Some(flag)) => in_file(flag.line),
         _ if arg.is_hide_set() => return None,
         _ => "default".to_owned(),
     };

@@ -108,7 +108,7 @@ fn serve_run(
         0 => FOLLOW_EVERY,
         millis => Duration::from_millis(millis.into()),
     };
-    info!(target, kind = kind.as_str_name(), "backup started");
+    info!(backup_target = target, kind = kind.as_str_name(), "backup started");
     let mut last_progress: Option<Instant> = None;
     let mut notify = |event: Event| {
         let droppable = matches!(event, Event::Progress(_) | Event::Saved(_));
@@ -125,9 +125,9 @@ fn serve_run(
     let ended =
         targets.open(target, limit).and_then(|backups| work(&mut run, engine, &backups, kind, every, &mut notify));
     match ended {
-        Ok(()) => info!(target, "backup finished"),
+        Ok(()) => info!(backup_target = target, "backup finished"),
         Err(error) => {
-            warn!(target, why = %error, "backup failed");
+            warn!(backup_target = target, why = %error, "backup failed");
             run.failed(&error);
             // End the run first, so that the client can start another as soon as it sees the error.
             drop(run);

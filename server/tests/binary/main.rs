@@ -13,6 +13,7 @@ mod manual;
 mod membership;
 mod notices;
 mod offline;
+mod operate;
 mod s3;
 mod schedule;
 mod security;

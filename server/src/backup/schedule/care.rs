@@ -122,7 +122,7 @@ async fn store(node: &Node, target: &str, results: &Results) {
     let put = Put { tree: TREE.to_owned(), key: target.to_owned().into(), value, tree_must_exist: false };
     let request = TxnRequest { operations: vec![Operation { kind: Some(Kind::Put(put)) }], ..TxnRequest::default() };
     if let Err(error) = node.system_txn(request).await {
-        warn!(target, why = %error, "the result of a test restore or an expiry could not be recorded");
+        warn!(backup_target = target, why = %error, "the result of a test restore or an expiry could not be recorded");
     }
 }
 
@@ -148,8 +148,8 @@ impl Job {
             let tested = backups.clone().and_then(|backups| self.test(&backups, scratch));
             let _ = std::fs::remove_dir_all(scratch);
             match &tested {
-                Ok(()) => info!(target, "the newest backup was restored as a test, and is sound"),
-                Err(why) => warn!(target, why, "the test restore failed"),
+                Ok(()) => info!(backup_target = target, "the newest backup was restored as a test, and is sound"),
+                Err(why) => warn!(backup_target = target, why, "the test restore failed"),
             }
             (results.tested_micros, results.tested_by) = (Some(clock::now_micros()), self.engine.identity().name);
             results.test_error = tested.err().unwrap_or_default();
@@ -158,7 +158,7 @@ impl Job {
             let expired = backups.and_then(|backups| self.expire(&backups, &results));
             let why = expired.err().unwrap_or_default();
             if !why.is_empty() && why != results.expiry_error {
-                warn!(target, why, "old backups are not removed");
+                warn!(backup_target = target, why, "old backups are not removed");
             }
             results.expiry_error = why;
         }
@@ -201,7 +201,12 @@ impl Job {
             return Ok(());
         }
         let done = backups.expire(keep, false).map_err(text)?;
-        info!(target = self.target, backups = done.removed.len(), bytes = done.bytes, "old backups were removed");
+        info!(
+            backup_target = self.target,
+            backups = done.removed.len(),
+            bytes = done.bytes,
+            "old backups were removed"
+        );
         Ok(())
     }
 

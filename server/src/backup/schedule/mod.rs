@@ -115,10 +115,10 @@ pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTarge
             timers.own.note(kind, began, &result);
             match result {
                 Ok(()) => {
-                    info!(target, kind = kind.as_str_name(), "scheduled backup finished");
+                    info!(backup_target = target, kind = kind.as_str_name(), "scheduled backup finished");
                     care::look_after(node, home, &targets, target, plan).await;
                 }
-                Err(error) => warn!(target, why = %error, "scheduled backup failed"),
+                Err(error) => warn!(backup_target = target, why = %error, "scheduled backup failed"),
             }
         }
     }

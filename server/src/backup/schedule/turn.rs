@@ -48,7 +48,7 @@ impl<'t> Turn<'t> {
                 Some(Self { node, target, known: claimed?, renewed_at, began_micros, is_lost: Arc::default() })
             }
             Err(error) => {
-                warn!(target, why = %error, "cannot claim a scheduled backup; retrying");
+                warn!(backup_target = target, why = %error, "cannot claim a scheduled backup; retrying");
                 None
             }
         }
@@ -161,7 +161,7 @@ impl<'t> Turn<'t> {
                 return;
             }
             if Instant::now() >= until {
-                warn!(target = self.target, "the result of a scheduled backup could not be recorded");
+                warn!(backup_target = self.target, "the result of a scheduled backup could not be recorded");
                 return;
             }
             tokio::time::sleep(RELEASE_RETRY).await;

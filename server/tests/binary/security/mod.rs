@@ -4,6 +4,7 @@ mod backups;
 mod commands;
 mod files;
 mod limits;
+mod pages;
 mod rights;
 mod walk;
 

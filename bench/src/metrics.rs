@@ -1,0 +1,119 @@
+//! What metrics cost: the rate with them and a scrape of each node a second, against the rate with `--no-metrics`.
+//!
+//! Two equal clusters differ by more than the mark allows. So one cluster changes between the two by SIGHUP, in many
+//! short rounds. A round with metrics is too short for a scrape, so the figure compares the sums of all rounds.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use calamus_harness::Wait;
+use rustix::process::Signal;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::Common;
+use crate::calamus::{self, Calamus};
+use crate::report::{Mark, print_marks};
+use crate::workload::{PUTS, Workload};
+
+const ROUND: Duration = Duration::from_millis(100);
+const ROUNDS_PER_SCRAPE: usize = 10;
+
+/// Options of `metrics`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct MetricsArgs {
+    /// Pairs of rounds for each workload. A pair takes about 0.3 s.
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(10..))]
+    rounds: u32,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
+    let dir = args.common.temp_dir()?;
+    let (config, mut plan) =
+        (dir.path().join("node.toml"), calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path()));
+    std::fs::write(&config, "")?;
+    plan.flags.push(format!("--config={}", config.display()));
+    let calamus = Arc::new(Calamus::form(plan).await?);
+    let mut marks = Vec::new();
+    for (name, streamed) in [("256 clients", false), ("256 by stream", true)] {
+        let workload = Workload { clients: 256, ..PUTS };
+        let mut pairs = Vec::new();
+        for round in 0..args.rounds as usize {
+            let mut pair = [0.0; 2];
+            for is_on in [round % 2 == 0, round % 2 == 1] {
+                switch(&calamus, &config, is_on).await?;
+                let load = async {
+                    let seed = (2 * round + usize::from(is_on)) as u64;
+                    if streamed {
+                        workload.run(&calamus.shared(), ROUND, seed).await
+                    } else {
+                        workload.run(&calamus, ROUND, seed).await
+                    }
+                };
+                let (measured, ()) =
+                    tokio::try_join!(load, scrape_in_round(&calamus, is_on && round % ROUNDS_PER_SCRAPE == 0))?;
+                measured.ensure_no_errors()?;
+                pair[usize::from(is_on)] = measured.operations_a_second();
+            }
+            pairs.push(pair);
+        }
+        let (ratio, error) = compare(&pairs);
+        println!(
+            "put 256 B, {name:<14} with metrics x {ratio:.3} (95 %: {:.3} to {:.3})",
+            ratio - error,
+            ratio + error
+        );
+        marks.push(Mark::at_least(format!("{name}, share of the rate without metrics"), ratio, 0.99));
+    }
+    print_marks(false, &marks);
+    Ok(())
+}
+
+/// The ratio of the sums of `[without, with]`, and twice its standard error.
+fn compare(pairs: &[[f64; 2]]) -> (f64, f64) {
+    let [without, with] = [0, 1].map(|side| pairs.iter().map(|pair| pair[side]).sum::<f64>());
+    let ratio = with / without;
+    let squares: f64 = pairs.iter().map(|[without, with]| (with - ratio * without).powi(2)).sum();
+    (ratio, 2.0 * squares.sqrt() / without)
+}
+
+/// Turns the metrics of all nodes on or off, and waits until that is in force.
+async fn switch(calamus: &Calamus, config: &Path, is_on: bool) -> anyhow::Result<()> {
+    std::fs::write(config, format!("no_metrics = {}", !is_on))?;
+    let wait = Wait::until("a node reloads").every_ms(1);
+    for node in calamus.cluster.nodes() {
+        node.signal(Signal::HUP)?;
+        while scrape(node.address()).await? != is_on {
+            wait.pause().await?;
+        }
+    }
+    Ok(())
+}
+
+/// Scrapes all nodes just after the warm-up, so that the measured time bears the whole cost.
+async fn scrape_in_round(calamus: &Calamus, is_due: bool) -> anyhow::Result<()> {
+    if is_due {
+        tokio::time::sleep(ROUND / 2).await;
+        let answers = futures::future::try_join_all(calamus.cluster.nodes().iter().map(|node| scrape(node.address())));
+        anyhow::ensure!(answers.await?.into_iter().all(|has_metrics| has_metrics), "a scrape failed");
+    }
+    Ok(())
+}
+
+/// Reads `/metrics`, and returns whether the node has served them.
+async fn scrape(address: &str) -> anyhow::Result<bool> {
+    let (mut socket, mut answer) = (TcpStream::connect(address).await.context("cannot scrape")?, Vec::new());
+    socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await?;
+    socket.read_to_end(&mut answer).await?;
+    Ok(answer.starts_with(b"HTTP/1.1 200"))
+}
+
+#[test]
+fn the_error_is_the_scatter_around_the_ratio() {
+    assert_eq!(compare(&[[100.0, 50.0], [300.0, 150.0]]), (0.5, 0.0));
+    assert_eq!(compare(&[[100.0, 110.0], [100.0, 90.0], [100.0, 110.0], [100.0, 90.0]]), (1.0, 0.1));
+}

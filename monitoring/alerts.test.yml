@@ -1,0 +1,191 @@
+# For `promtool test rules`. Each fault begins at minute 10: before it no alert fires, and after it only the named ones.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: every node is cut off
+    interval: 1m
+    input_series:
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x9 0x20'}
+      - {series: 'calamus_stopped{job="calamus", instance="n1"}', values: '0x30'}
+      - {series: 'calamus_ready{job="calamus", instance="n2"}', values: '1x9 0x20'}
+    promql_expr_test:
+      - &calm {eval_time: 9m, expr: &firing 'group by (alertname) (ALERTS{alertstate="firing"})', exp_samples: []}
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNoQuorum"}', value: 1}]}
+  - name: one node is killed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="calamus", instance="n1"}', values: '1x9 0x20'}
+      - {series: 'up{job="calamus", instance="n2"}', values: '1x30'}
+      - {series: 'up{job="other", instance="n1"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNodeDown"}', value: 1}]}
+  - name: all nodes are killed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="calamus", instance="n1"}', values: '1x9 0x20'}
+      - {series: 'up{job="calamus", instance="n2"}', values: '1x9 0x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNoQuorum"}', value: 1}, {labels: '{alertname="CalamusNodeDown"}', value: 1}]}
+  - name: one node is cut off
+    interval: 1m
+    input_series:
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x9 0x20'}
+      - {series: 'calamus_stopped{job="calamus", instance="n1"}', values: '0x30'}
+      - {series: 'calamus_ready{job="calamus", instance="n2"}', values: '1x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNodeNotReady"}', value: 1}]}
+  - name: a sync fails
+    interval: 1m
+    input_series:
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x9 0x20'}
+      - {series: 'calamus_stopped{job="calamus", instance="n1"}', values: '0x9 1x20'}
+      - {series: 'calamus_ready{job="calamus", instance="n2"}', values: '1x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDiskFailed"}', value: 1}]}
+  - name: a sync hangs
+    interval: 1m
+    input_series:
+      - {series: 'calamus_journal_pending_seconds{job="calamus", instance="n1"}', values: '0.2x9 30+60x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDiskFailed"}', value: 1}]}
+  - name: a rolling restart, then an election a minute
+    interval: 1m
+    input_series:
+      - {series: 'calamus_leader_changes_total{job="calamus", instance="n1"}', values: '0 1 2 3x6 4+1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusFrequentElections"}', value: 1}]}
+  - name: a follower falls behind, and another is dead
+    interval: 1m
+    input_series:
+      - {series: 'calamus_peer_lag_seconds{job="calamus", instance="n1", peer="n2"}', values: '0.1x9 60x20'}
+      - {series: 'calamus_peer_up{job="calamus", instance="n1", peer="n2"}', values: '1x30'}
+      - {series: 'calamus_peer_lag_seconds{job="calamus", instance="n1", peer="n3"}', values: '900x30'}
+      - {series: 'calamus_peer_up{job="calamus", instance="n1", peer="n3"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusFollowerLagging"}', value: 1}]}
+  - name: syncs become slow
+    interval: 1m
+    input_series:
+      - {series: 'calamus_journal_sync_duration_seconds_bucket{job="calamus", instance="n1", le="0.032768"}', values: '0+60x9 540x20'}
+      - {series: 'calamus_journal_sync_duration_seconds_bucket{job="calamus", instance="n1", le="0.131072"}', values: '0+60x30'}
+      - {series: 'calamus_journal_sync_duration_seconds_bucket{job="calamus", instance="n1", le="+Inf"}', values: '0+60x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusSlowDisk"}', value: 1}]}
+  - name: commits become slow
+    interval: 1m
+    input_series:
+      - {series: 'calamus_batch_duration_seconds_bucket{job="calamus", instance="n1", le="0.131072", part="replicated"}', values: '0+60x9 540x20'}
+      - {series: 'calamus_batch_duration_seconds_bucket{job="calamus", instance="n1", le="0.524288", part="replicated"}', values: '0+60x30'}
+      - {series: 'calamus_batch_duration_seconds_bucket{job="calamus", instance="n1", le="+Inf", part="replicated"}', values: '0+60x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusSlowWrites"}', value: 1}]}
+  - name: a frozen follower becomes the leader
+    interval: 1m
+    input_series:
+      - {series: 'calamus_frozen{job="calamus", instance="n1"}', values: '1x30'}
+      - {series: 'calamus_is_leader{job="calamus", instance="n1"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusWritesFrozen"}', value: 1}]}
+  - name: a client loses its right
+    interval: 1m
+    input_series:
+      - {series: 'calamus_calls_total{job="calamus", instance="n1", result="denied"}', values: '0+10x9 700+600x20'}
+      - {series: 'calamus_calls_total{job="calamus", instance="n1", result="invalid"}', values: '0+9000x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusCallsRefused"}', value: 1}]}
+  - name: space becomes short
+    interval: 1m
+    input_series:
+      - {series: 'calamus_disk_free_bytes{job="calamus", instance="n1"}', values: '40000000000x9 20000000000x20'}
+      - {series: 'calamus_data_bytes{job="calamus", instance="n1"}', values: '100000000000x30'}
+      - {series: 'calamus_disk_space_level{job="calamus", instance="n1"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDiskFilling"}', value: 1}]}
+  - name: space runs out
+    interval: 1m
+    input_series:
+      - {series: 'calamus_disk_free_bytes{job="calamus", instance="n1"}', values: '40000000000x9 1000x20'}
+      - {series: 'calamus_data_bytes{job="calamus", instance="n1"}', values: '1000x30'}
+      - {series: 'calamus_disk_space_level{job="calamus", instance="n1"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDiskFull"}', value: 1}]}
+  - name: a page is damaged, and repaired at once
+    interval: 1m
+    input_series:
+      - {series: 'calamus_damaged_parts{job="calamus", instance="n1"}', values: '0x30'}
+      - {series: 'calamus_damage_found_total{job="calamus", instance="n1"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDamage"}', value: 1}]}
+  - name: backups stop without an error
+    interval: 1m
+    input_series:
+      - {series: 'calamus_backup_age_seconds{job="calamus", instance="n1", target="cold"}', values: '0+60x30'}
+      - {series: 'calamus_backup_interval_seconds{job="calamus", instance="n1", target="cold"}', values: '300x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusBackupTooOld"}', value: 1}]}
+  - name: a backup fails once, and later for good
+    interval: 1m
+    input_series:
+      - {series: 'calamus_backup_failing{job="calamus", instance="n1", target="cold"}', values: '0 1 1 0x6 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusBackupFailing"}', value: 1}]}
+  - name: a test restore fails
+    interval: 1m
+    input_series:
+      - {series: 'calamus_restore_test_failing{job="calamus", instance="n1", target="cold"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusRestoreTestFailed"}', value: 1}]}
+  - name: old backups cannot be removed
+    interval: 1m
+    input_series:
+      - {series: 'calamus_backup_expiry_failing{job="calamus", instance="n1", target="cold"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusBackupsNotExpiring"}', value: 1}]}
+  - name: a certificate has two weeks left, and another node has no TLS
+    interval: 1m
+    input_series:
+      - {series: 'calamus_certificate_expiry_timestamp_seconds{job="calamus", instance="n1"}', values: '1210200x30'}
+      - {series: 'calamus_certificate_expiry_timestamp_seconds{job="calamus", instance="n2"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusCertificateExpiring"}', value: 1}]}
+  - name: a watcher stops reading
+    interval: 1m
+    input_series:
+      - {series: 'calamus_watcher_lag_txns{job="calamus", instance="n1"}', values: '50x9 2000+2000x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusWatcherLagging"}', value: 1}]}
+  - name: connections pile up
+    interval: 1m
+    input_series:
+      - {series: 'process_open_fds{job="calamus", instance="n1"}', values: '2000x9 3500x20'}
+      - {series: 'process_max_fds{job="calamus", instance="n1"}', values: '4096x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusOpenFilesNearLimit"}', value: 1}]}
+  - name: a clock jumps a minute back
+    interval: 1m
+    input_series:
+      - {series: 'calamus_clock_timestamp_seconds{job="calamus", instance="n1"}', values: '1+60x9 540+60x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusClockWrong"}', value: 1}]}

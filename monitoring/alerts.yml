@@ -1,0 +1,151 @@
+# Alert rules for Prometheus. Scrape each cluster as a job of its own, with a name that begins with "calamus".
+groups:
+  - name: calamus
+    rules:
+      - alert: CalamusNoQuorum
+        expr: sum by (job) (calamus_ready) == 0 or max by (job) (up{job=~"calamus.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.job }} can take writes."
+          runbook: docs/operations/alerts.md#calamusnoquorum
+      - alert: CalamusNodeDown
+        expr: up{job=~"calamus.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer."
+          runbook: docs/operations/alerts.md#calamusnodedown
+      - alert: CalamusNodeNotReady
+        expr: calamus_ready == 0 and calamus_stopped == 0 and on (job) max by (job) (calamus_ready) == 1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but takes no part in its cluster."
+          runbook: docs/operations/alerts.md#calamusnodenotready
+      - alert: CalamusDiskFailed
+        expr: max_over_time(calamus_stopped[2m]) == 1 or calamus_journal_pending_seconds > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A write or sync on {{ $labels.instance }} has failed, or hangs."
+          runbook: docs/operations/alerts.md#calamusdiskfailed
+      - alert: CalamusFrequentElections
+        expr: max by (job) (increase(calamus_leader_changes_total[15m])) > 4
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} keeps changing its leader."
+          runbook: docs/operations/alerts.md#calamusfrequentelections
+      - alert: CalamusFollowerLagging
+        expr: calamus_peer_lag_seconds > 5 and calamus_peer_up == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} answers, but lags by {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#calamusfollowerlagging
+      - alert: CalamusSlowDisk
+        expr: histogram_quantile(0.9, rate(calamus_journal_sync_duration_seconds_bucket[2m])) > 0.064
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenth of the syncs on {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#calamusslowdisk
+      - alert: CalamusSlowWrites
+        expr: histogram_quantile(0.9, sum by (job, le) (rate(calamus_batch_duration_seconds_bucket{part="replicated"}[2m]))) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenth of the commits of {{ $labels.job }} take over {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#calamusslowwrites
+      - alert: CalamusWritesFrozen
+        expr: calamus_frozen == 1 and calamus_is_leader == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The leader {{ $labels.instance }} is frozen, and refuses all writes."
+          runbook: docs/operations/alerts.md#calamuswritesfrozen
+      - alert: CalamusCallsRefused
+        expr: sum by (job, result) (rate(calamus_calls_total{result=~"denied|limited"}[2m])) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} refuses {{ $value | humanize }} calls a second as {{ $labels.result }}."
+          runbook: docs/operations/alerts.md#calamuscallsrefused
+      - alert: CalamusDiskFilling
+        expr: calamus_disk_free_bytes < 4 * 2^30 + calamus_data_bytes / 4 and calamus_disk_space_level == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B free."
+          runbook: docs/operations/alerts.md#calamusdiskfilling
+      - alert: CalamusDiskFull
+        expr: calamus_disk_space_level > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has too little space for writes."
+          runbook: docs/operations/alerts.md#calamusdiskfull
+      - alert: CalamusDamage
+        expr: calamus_damaged_parts > 0 or increase(calamus_damage_found_total[60m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has changed stored bytes."
+          runbook: docs/operations/alerts.md#calamusdamage
+      - alert: CalamusBackupTooOld
+        expr: min by (job, target) (calamus_backup_age_seconds / calamus_backup_interval_seconds) > 2
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest backup in {{ $labels.target }} is older than two intervals."
+          runbook: docs/operations/alerts.md#calamusbackuptooold
+      - alert: CalamusBackupFailing
+        expr: max by (job, target) (calamus_backup_failing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled backups to {{ $labels.target }} fail."
+          runbook: docs/operations/alerts.md#calamusbackupfailing
+      - alert: CalamusRestoreTestFailed
+        expr: max by (job, target) (calamus_restore_test_failing) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest backup in {{ $labels.target }} could not be restored."
+          runbook: docs/operations/alerts.md#calamusrestoretestfailed
+      - alert: CalamusBackupsNotExpiring
+        expr: max by (job, target) (calamus_backup_expiry_failing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Old backups in {{ $labels.target }} are not removed."
+          runbook: docs/operations/alerts.md#calamusbackupsnotexpiring
+      - alert: CalamusCertificateExpiring
+        expr: (calamus_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#calamuscertificateexpiring
+      - alert: CalamusWatcherLagging
+        expr: calamus_watcher_lag_txns > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A watch on {{ $labels.instance }} lags by {{ $value }} transactions."
+          runbook: docs/operations/alerts.md#calamuswatcherlagging
+      - alert: CalamusOpenFilesNearLimit
+        expr: process_open_fds{job=~"calamus.*"} / process_max_fds > 0.75
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open files."
+          runbook: docs/operations/alerts.md#calamusopenfilesnearlimit
+      - alert: CalamusClockWrong
+        expr: abs(calamus_clock_timestamp_seconds - timestamp(calamus_clock_timestamp_seconds)) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#calamusclockwrong

@@ -1,0 +1,64 @@
+"""Injects each fault under a real Prometheus, and compares the alerts that fire with those that should."""
+
+import json
+import re
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from faults import FAULTS
+from rig import LIMIT_SECONDS, MONITORING, RULES, Rig
+
+# A fault stays this long after its own alerts have fired, so that a wrong one has the time to fire too.
+LINGER_SECONDS = 6
+
+
+def try_fault(rig: Rig, name: str) -> list[str]:
+    """Returns what is wrong."""
+    fault, expected = FAULTS[name][0], set(FAULTS[name][1].split())
+    end = None
+    for _ in fault(rig):
+        end = end or time.monotonic() + LIMIT_SECONDS
+        if expected <= rig.fired():
+            end = min(end, time.monotonic() + LINGER_SECONDS)
+        if time.monotonic() > end:
+            break
+        time.sleep(0.1)
+    fired = rig.fired()
+    wrong = [f"{alert} did not fire" for alert in expected - fired] + [f"{alert} fired" for alert in fired - expected]
+    return wrong + rig.missing_series()
+
+
+def run_dashboard_queries(rig: Rig) -> None:
+    """Raises an error if Prometheus rejects a query."""
+    for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
+        for target in panel.get("targets", []):
+            rig.query(target["expr"].replace("$job", "calamus").replace("$__rate_interval", "1m"))
+
+
+def main(binary: str, *names: str) -> int:
+    tried = {alert for _, alerts in FAULTS.values() for alert in alerts.split()}
+    if unmatched := tried ^ set(re.findall(r"alert: Calamus(\w+)", RULES)):
+        sys.exit(f"each alert needs a fault, and each fault a rule: {unmatched}")
+    if unknown := set(names) - set(FAULTS):
+        sys.exit(f"there is no fault {unknown}; there are {', '.join(FAULTS)}")
+    failures = 0
+    for name in names or FAULTS:
+        with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+            rig = Rig(binary, Path(home), stack)
+            try:
+                wrong = try_fault(rig, name)
+                run_dashboard_queries(rig)
+            except (OSError, RuntimeError) as error:
+                wrong = [repr(error), (rig.home / "log").read_text()[-3000:]]
+        print(f"{name:20}", f"WRONG: {'; '.join(wrong)}" if wrong else f"ok: {FAULTS[name][1] or 'none'}", flush=True)
+        failures += bool(wrong)
+    return min(failures, 1)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,145 @@
+"""The faults, each with the alerts that it must raise. It may raise no other."""
+
+import json
+import os
+import resource
+import signal
+import socket
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+
+from rig import MONITORING, Rig, fetch, wait_for
+
+# A fault is a generator. It yields whenever the alerts may be read, and goes on if some are still missing.
+Fault = Callable[[Rig], Iterator[None]]
+
+
+def drill(scenario: str, hold: int = 12, rounds: int = 1) -> Fault:
+    def run(rig: Rig) -> Iterator[None]:
+        flags = ["--targets", str(rig.targets), "--hold", str(hold), "--count", str(rounds), "--rate", "200"]
+        rig.calamus("drill", "--scenario", scenario, *flags)
+        yield
+
+    return run
+
+
+def lasting(begin: Callable[[Rig], object]) -> Fault:
+    def run(rig: Rig) -> Iterator[None]:
+        begin(rig)
+        while True:
+            yield
+
+    return run
+
+
+def call(address: str, method: str, message: bytes = b"") -> None:
+    body, headers = b"\0" + len(message).to_bytes(4) + message, {"content-type": "application/grpc-web"}
+    fetch(urllib.request.Request(f"http://{address}/calamus.v1.{method}", body, headers)).read()
+
+
+def load(rig: Rig, address: str, documents: int, batch: int) -> None:
+    lines = (json.dumps({"id": number, "text": os.urandom(5000).hex()}) for number in range(documents))
+    (rig.home / "documents").write_text("\n".join(lines))
+    rig.calamus("load", "documents", "--tree", "t", "--key", "id", "--batch", str(batch), "--endpoints", address)
+
+
+def with_backups(rig: Rig, url: str, schedule: str) -> None:
+    (rig.home / "node.toml").write_text(f'[backup.targets.cold]\nurl = "{rig.home / url}"\n{schedule}')
+    rig.node("--config", "node.toml")
+
+
+def with_tls(rig: Rig, days: int) -> str:
+    rig.calamus("pki", "init", "certs")
+    rig.calamus("pki", "node", "certs", "n1", "--host", "127.0.0.1", "--days", str(days))
+    return rig.node("--certs", "certs/n1")
+
+
+def all_disks_slow(rig: Rig) -> Iterator[None]:
+    address = rig.node(env={"CALAMUS_DISK_CONTROL": "faults"})
+    (rig.home / "faults").write_text("sync_delay_ms 300\n")
+    while True:
+        rig.calamus("put", "t", "k", str(time.time()), "--endpoints", address)
+        yield
+
+
+def slow_seeding(rig: Rig) -> None:
+    address = rig.node("--checkpoint-mib", "8", "--retention-mib", "0", "--seed-mib-s", "1")
+    load(rig, address, 15_000, 100)
+    wait_for("the journal is purged", lambda: rig.query('calamus_log_index{position="purged"} > 0'))
+    rig.node("--join", address, name="n2")
+
+
+def calls_without_tls(rig: Rig) -> Iterator[None]:
+    address = with_tls(rig, 365)
+    while True:
+        call(address, "Kv/Get")
+        yield
+
+
+def flipped_byte(rig: Rig) -> None:
+    load(rig, rig.node("--checkpoint-mib", "1", "--scrub-pass-s", "1"), 300, 10)
+    wait_for("a checkpoint", lambda: rig.query("calamus_checkpoints_total > 0"))
+    with (rig.home / "n1/g1/data").open("r+b") as data:
+        data.seek(20 * 8192 + 4000)
+        data.write(b"damage")
+
+
+def unwritable_target(rig: Rig) -> None:
+    with_backups(rig, "targets.json/backups", 'full_every = "3s"')
+
+
+def stalled_watcher(rig: Rig) -> None:
+    address = rig.node()
+    watcher = rig.start(rig.binary, "watch", "t", "--endpoints", address)
+    wait_for("the watch begins", lambda: rig.query("calamus_watchers == 1"))
+    watcher.send_signal(signal.SIGSTOP)
+    load(rig, address, 5000, 1)
+
+
+def many_connections(rig: Rig) -> None:
+    host, port = rig.node(files=4096).split(":")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    for _ in range(3200):
+        connection = rig.stack.enter_context(socket.create_connection((host, int(port))))
+        connection.sendall(b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n")
+
+
+def wrong_clock(rig: Rig) -> None:
+    library, source = rig.home / "clock.so", MONITORING.parent / "server/tests/binary/shift_clock.c"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+    (rig.home / "shift").symlink_to("60")
+    rig.node(env={"LD_PRELOAD": str(library), "CLOCK_SHIFT": str(rig.home / "shift")})
+
+
+FAULTS: dict[str, tuple[Fault, str]] = {
+    "kill-follower": (drill("kill-follower", hold=7), "NodeDown"),
+    "kill-leader": (drill("kill-leader", hold=7), "NodeDown"),
+    "kill-all": (drill("kill-all", hold=7), "NodeDown NoQuorum"),
+    "freeze-leader": (drill("freeze-leader", hold=7), "NodeDown"),
+    "cut-leader": (drill("cut-leader"), "NodeNotReady"),
+    "cut-follower": (drill("cut-follower"), "NodeNotReady"),
+    "slow-disk": (drill("slow-disk"), "SlowDisk"),
+    "hung-disk": (drill("hung-disk"), "DiskFailed"),
+    "full-disk": (drill("full-disk"), "DiskFull"),
+    "rolling-restart": (drill("rolling-restart", hold=7), ""),
+    "transfer": (drill("transfer", hold=7, rounds=8), "FrequentElections"),
+    "all-disks-slow": (all_disks_slow, "SlowDisk SlowWrites"),
+    "slow-seeding": (lasting(slow_seeding), "FollowerLagging NodeNotReady"),
+    "frozen": (lasting(lambda rig: call(rig.node(), "Cluster/Freeze", b"\x08\x01")), "WritesFrozen"),
+    "calls-without-tls": (calls_without_tls, "CallsRefused"),
+    "little-space": (lasting(lambda rig: rig.node(env={"CALAMUS_DISK_SPACE_LIMIT": str(2 << 30)})), "DiskFilling"),
+    "flipped-byte": (lasting(flipped_byte), "Damage"),
+    "unwritable-target": (lasting(unwritable_target), "BackupFailing BackupTooOld"),
+    "no-place-to-test": (
+        lasting(
+            lambda rig: with_backups(rig, "b", 'full_every="4s"\nkeep_chains=1\ntest_every="1s"\ntest_dir="/proc"')
+        ),
+        "RestoreTestFailed BackupsNotExpiring",
+    ),
+    "old-certificate": (lasting(lambda rig: with_tls(rig, 5)), "CertificateExpiring"),
+    "stalled-watcher": (lasting(stalled_watcher), "WatcherLagging"),
+    "many-connections": (lasting(many_connections), "OpenFilesNearLimit"),
+    "wrong-clock": (lasting(wrong_clock), "ClockWrong"),
+}

@@ -1,0 +1,100 @@
+"""A real Prometheus with the project's rules, and nodes for it to scrape. All of it lives in one temporary folder."""
+
+import json
+import os
+import re
+import socket
+import subprocess
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+MONITORING = Path(__file__).parent.parent
+RULES = (MONITORING / "alerts.yml").read_text()
+LIMIT_SECONDS = 90
+
+T = TypeVar("T")
+fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+
+
+def wait_for(what: str, poll: Callable[[], T | None]) -> T:
+    """Polls until there is a result. A server that does not answer yet has none."""
+    end = time.monotonic() + LIMIT_SECONDS
+    while time.monotonic() < end:
+        with suppress(OSError):
+            if found := poll():
+                return found
+        time.sleep(0.1)
+    raise TimeoutError(what)
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+class Rig:
+    """Prometheus runs with the rules' minutes turned into seconds. Their thresholds stay as they are."""
+
+    def __init__(self, binary: str, home: Path, stack: ExitStack) -> None:
+        self.binary, self.home, self.stack = binary, home, stack
+        self.targets, self.scraped = home / "targets.json", list[str]()
+        self.targets.write_text("[]")
+        (home / "rules.yml").write_text(re.sub(r"(\[|for: )(\d+)m\b", r"\1\2s", RULES))
+        job = {"job_name": "calamus", "file_sd_configs": [{"files": [str(self.targets)]}]}
+        intervals = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
+        config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [job]}
+        (home / "prometheus.yml").write_text(json.dumps(config))
+        self.address = free_address()
+        files = ["--config.file=prometheus.yml", "--storage.tsdb.path=series"]
+        self.start("prometheus", *files, f"--web.listen-address={self.address}")
+        wait_for("Prometheus starts", lambda: self.query("vector(1)"))
+
+    def start(self, *command: str, env: dict[str, str] | None = None) -> "subprocess.Popen[bytes]":
+        """Starts a process, which ends with the rig."""
+        log = self.stack.enter_context((self.home / "log").open("a"))
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("CALAMUS_")}
+        process = subprocess.Popen(command, cwd=self.home, env=environment | (env or {}), stdout=log, stderr=log)
+        self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+        return process
+
+    def calamus(self, *arguments: str) -> None:
+        if self.start(self.binary, *arguments).wait() != 0:
+            raise RuntimeError(f"calamus {' '.join(arguments)} failed")
+
+    def node(self, *flags: str, name: str = "n1", env: dict[str, str] | None = None, files: int = 0) -> str:
+        """Starts a node that accepts disk faults, has it scraped, and returns its address."""
+        address, metrics = free_address(), free_address()
+        first = [] if "--join" in flags else ["--bootstrap"]
+        own = ["--dir", name, "--name", name, "--listen", address, "--metrics-listen", metrics, "--reserve-mib", "8"]
+        limit = ["prlimit", f"--nofile={files}"] if files else []
+        self.start(
+            *limit, self.binary, "drill-node", *own, *first, *flags, env={"CALAMUS_DISK": "losing"} | (env or {})
+        )
+        wait_for(f"{name} starts", lambda: fetch(f"http://{metrics}/{'readyz' if first else 'metrics'}").read())
+        self.scraped.append(metrics)
+        self.targets.write_text(json.dumps([{"targets": self.scraped}]))
+        wait_for(f"{name} is scraped", lambda: self.query(f'up{{instance="{metrics}"}} == 1'))
+        return address
+
+    def query(self, expression: str) -> list[dict[str, Any]]:
+        with fetch(f"http://{self.address}/api/v1/query?{urllib.parse.urlencode({'query': expression})}") as answer:
+            return list(json.load(answer)["data"]["result"])
+
+    def fired(self) -> set[str]:
+        """The alerts that have fired at any time."""
+        found = self.query('last_over_time(ALERTS{alertstate="firing"}[1h])')
+        return {series["metric"]["alertname"].removeprefix("Calamus") for series in found}
+
+    def missing_series(self) -> list[str]:
+        """The series that a node has had, but lacked when it was last scraped."""
+        samples = self.query('last_over_time({__name__=~"calamus_.+|process_.+"}[1h])')
+        counts = self.query("last_over_time((scrape_samples_scraped > 0)[1h:500ms])")
+        last = {one["metric"]["instance"]: int(one["value"][1]) for one in counts}
+        ever = {node: sum(one["metric"]["instance"] == node for one in samples) for node in last}
+        return [f"{node} has {last[node]} of its {ever[node]} series" for node in last if last[node] != ever[node]]

@@ -1,0 +1,82 @@
+//! Scheduled backups expire, and are restored as a test.
+
+use std::path::Path;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{scrape, wait_for_metric};
+use crate::common::{BackupBed, Node, run_json, run_ok, wait_for};
+
+const TEST_FAILING: &str = r#"calamus_restore_test_failing{target="near"}"#;
+
+/// The ids of the full backups, oldest first.
+fn chains(bed: &BackupBed) -> Vec<String> {
+    // A listing may fail while a chain is being removed.
+    let listed = wait_for("a listing", || run_json(&["backup", "list", "--at", &bed.place]));
+    listed["chains"].as_array().unwrap().iter().map(|chain| chain[0]["id"].as_str().unwrap().to_owned()).collect()
+}
+
+fn state(node: &Node) -> Value {
+    run_json(&["cluster", "status", "--endpoints", &node.address]).unwrap()["backups"][0].clone()
+}
+
+/// Flips a byte in a backup, or flips it back.
+fn flip(folder: &Path) {
+    let part = folder.join("part-000001");
+    let mut bytes = std::fs::read(&part).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(&part, bytes).unwrap();
+}
+
+#[test]
+fn old_chains_expire_by_number_and_by_age_and_the_newest_is_tested() {
+    for keep in ["keep_chains = 2", "keep_for = '2s'"] {
+        let bed = BackupBed::new(&format!("full_every = '1s'\ntest_every = '1day'\n{keep}"));
+        let node = bed.node("n1", &["--bootstrap"]);
+        node.put("k", "v");
+        let tested = wait_for("a test restore", || Some(state(&node)).filter(|state| state["tested_by"] == "n1"));
+        assert_eq!([&tested["test_error"], &tested["expiry_error"]], [&Value::Null; 2]);
+        assert_eq!(
+            scrape(&node)[r#"calamus_restore_test_timestamp_seconds{target="near"}"#].floor(),
+            tested["tested_at"].as_f64().unwrap()
+        );
+        let first = chains(&bed).remove(0);
+        let left = wait_for("the first chain expires", || Some(chains(&bed)).filter(|left| !left.contains(&first)));
+        assert!(!left.is_empty() && (left.len() >= 2 || keep.contains("keep_for")), "{left:?}");
+        assert!(run_ok(&["cluster", "status", "--endpoints", &node.address]).contains("on n1: passed"));
+        assert!(
+            !std::fs::read_dir(bed.dir("n1")).unwrap().any(|entry| entry
+                .unwrap()
+                .file_name()
+                .to_string_lossy()
+                .contains("restore"))
+        );
+    }
+}
+
+#[test]
+fn the_last_good_chain_stays_while_the_newest_is_damaged() {
+    for (test, why) in [("", "the newest chain cannot be read"), ("test_every = '1s'", "the last test restore failed")]
+    {
+        let bed = BackupBed::new("");
+        let node = bed.node("n1", &["--bootstrap"]);
+        // Increments must stay below half of the full backup, or a new chain begins.
+        let cities = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/cities.jsonl");
+        run_ok(&["load", cities, "--tree", "cities", "--key", "id", "--endpoints", &node.address]);
+        (0..2).for_each(|_| drop(run_ok(&["backup", "full", "--target", "near", "--node", &node.address])));
+        let both = chains(&bed);
+        flip(&bed.dir("backups").join(&both[1]));
+
+        bed.schedule(&format!("incremental_every = '1s'\nkeep_chains = 1\n{test}"));
+        node.process.signal(Signal::HUP);
+        let refusal = wait_for("a refusal", || state(&node)["expiry_error"].as_str().map(str::to_owned));
+        assert!(refusal.contains(why), "{refusal}");
+        assert_eq!((chains(&bed), scrape(&node)[TEST_FAILING]), (both.clone(), f64::from(!test.is_empty())));
+
+        flip(&bed.dir("backups").join(&both[1]));
+        wait_for_metric(&node, r#"calamus_backup_expiry_failing{target="near"}"#, |failing| failing == 0.0);
+        assert_eq!((chains(&bed), scrape(&node)[TEST_FAILING]), (both[1..].to_vec(), 0.0));
+    }
+}
