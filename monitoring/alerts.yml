@@ -17,7 +17,9 @@ groups:
           summary: "{{ $labels.instance }} does not answer."
           runbook: docs/operations/alerts.md#calamusnodedown
       - alert: CalamusNodeNotReady
-        expr: calamus_ready == 0 and calamus_stopped == 0 and on (job) max by (job) (calamus_ready) == 1
+        expr: >-
+          calamus_ready == 0 and on (job) max by (job) (calamus_ready) == 1
+          unless max_over_time(calamus_stopped[5m]) == 1 unless calamus_journal_pending_seconds > 5
         for: 3m
         labels: {severity: warning}
         annotations:

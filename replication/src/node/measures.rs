@@ -4,12 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_disk::histogram::Distribution;
-use calamus_disk::ids::{LogIndex, RaftId};
+use calamus_disk::ids::{LogId, LogIndex, RaftId};
 use calamus_engine::tree::btree::ReadError;
 
-use super::Node;
+use super::{Node, SHUT_DOWN};
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
+use crate::raft::core::RaftRole;
 use crate::timings::FrameTrace;
 
 /// How another member follows this node. Unless this node leads, it does not answer and has no lag.
@@ -67,17 +68,35 @@ impl Node {
                 let Some(last) = log.last.filter(|_| leads) else { return lag };
                 let progress = core.progress(member.raft_id);
                 lag.answers = progress.last_answer.is_some_and(|age| age <= core.config.election_timeout.end);
-                let next = progress.matched.map_or(LogIndex(0), LogIndex::next);
+                let held = log.last_purged.map_or(LogIndex(0), |purged| purged.index.next());
+                // Of a peer that has not answered this leader, only the lag since the election is known.
+                let next = progress.matched.map_or_else(|| self.first_of_term(held, last), LogIndex::next);
                 if next <= last.index {
-                    let held = log.last_purged.map_or(next, |purged| next.max(purged.index.next()));
                     lag.entries = last.index.0 - next.0 + 1;
                     // The journal measures up to the start of its last frame.
-                    lag.bytes = self.engine().journal_bytes_from(held) + timings.last_frame_bytes();
+                    lag.bytes = self.engine().journal_bytes_from(next.max(held)) + timings.last_frame_bytes();
                     lag.age = timings.age(next);
                 }
                 lag
             })
             .collect()
+    }
+
+    /// The first entry from `from` on that has the term of `last`.
+    fn first_of_term(&self, from: LogIndex, last: LogId) -> LogIndex {
+        let (mut low, mut high) = (from.0, last.index.0);
+        while low < high {
+            let middle = low.midpoint(high);
+            let is_of_term = self.engine().log_id(LogIndex(middle)).is_some_and(|log_id| log_id.term == last.term);
+            (low, high) = if is_of_term { (low, middle) } else { (middle + 1, high) };
+        }
+        LogIndex(high)
+    }
+
+    /// Whether the consensus has stopped for another reason than [`Self::shutdown`].
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        matches!(self.core().role(), RaftRole::Stopped { why } if why != SHUT_DOWN)
     }
 
     /// Counts the open sessions in this node's applied state. May wait for the disk.

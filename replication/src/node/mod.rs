@@ -56,6 +56,8 @@ use crate::types::NodeInfo;
 
 /// How long shutdown waits for admitted transactions.
 const DRAIN: Duration = Duration::from_secs(2);
+/// The reason for an orderly stop.
+const SHUT_DOWN: &str = "shut down";
 
 /// A running node. Clones share it.
 #[derive(Clone)]
@@ -449,7 +451,7 @@ impl Node {
             self.hand_over().await;
         }
         self.inner.merger.stop().await;
-        self.core().shutdown("shut down").await;
+        self.core().shutdown(SHUT_DOWN).await;
         // A stopped node must not appear to lead. The leadership task publishes `Stopped` without delay.
         let mut leadership = self.leadership();
         let _ = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. })).await;

@@ -9,7 +9,6 @@ use std::time::Duration;
 use calamus_engine::replica::{EngineStatus, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::{NodeStatus, Position, Role, security};
-use calamus_replication::Leadership;
 
 use super::calls::Ending;
 use super::exposition::{BYTES, COUNTS, Format, Page, SECONDS, labels};
@@ -43,11 +42,10 @@ impl Monitor {
         let identity = [("node", &*status.name), ("cluster_id", &status.cluster_id), ("version", &status.version)];
         page.each("calamus_node_info", "The node's name, cluster and version. Always 1.", [(labels(&identity), true)]);
         let (members, security) = (self.node.members(), self.access.status());
-        let is_stopped = matches!(*self.node.leadership().borrow(), Leadership::Stopped { .. });
         metrics! { page;
             "calamus_ready" = self.not_ready.lock().is_none(), "1 if the node reaches a leader with a quorum, as /readyz reports.";
             "calamus_working" = status.working(), "1 if the node can append, and so counts towards a quorum.";
-            "calamus_stopped" = is_stopped, "1 if the consensus has stopped here, as after a failed sync.";
+            "calamus_stopped" = self.node.has_failed(), "1 if a failure, such as that of a sync, has stopped the consensus here.";
             "calamus_frozen" = status.frozen, "1 if an operator or a shutdown has frozen this node's writes.";
             "calamus_is_leader" = status.role() == Role::Leader, "1 if this node leads.";
             "calamus_has_leader" = !status.leader.is_empty(), "1 if this node knows a leader.";

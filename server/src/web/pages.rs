@@ -17,15 +17,26 @@ use crate::services::admission::origin_of;
 
 pub type Page = Response<Full<Bytes>>;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+macro_rules! console_files {
+    ($($module:literal)*) => {
+        &[
+            ("/", "text/html; charset=utf-8", include_bytes!("console/index.html")),
+            ("/console/style.css", "text/css; charset=utf-8", include_bytes!("console/style.css")),
+            ("/console/schema.pb", "application/x-protobuf", calamus_proto::FILE_DESCRIPTOR_SET),
+            $((
+                concat!("/console/", $module, ".js"),
+                "text/javascript; charset=utf-8",
+                include_bytes!(concat!("console/", $module, ".js")),
+            ),)*
+        ]
+    };
+}
 
-/// The console: path, content type and content.
-const FILES: &[(&str, &str, &[u8])] = &[
-    ("/", "text/html; charset=utf-8", include_bytes!("console/index.html")),
-    ("/console/style.css", "text/css; charset=utf-8", include_bytes!("console/style.css")),
-    ("/console/main.js", SCRIPT, include_bytes!("console/main.js")),
-    ("/console/schema.pb", "application/x-protobuf", calamus_proto::FILE_DESCRIPTOR_SET),
-];
+/// The console: path, content type and content. A new module needs its name here.
+const FILES: &[(&str, &str, &[u8])] = console_files! {
+    "bytes" "charts" "cluster" "data" "dom" "entry" "format" "frames" "health" "json" "main" "paging" "protobuf"
+    "rights" "rpc" "sign-in" "spans" "value"
+};
 
 /// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \

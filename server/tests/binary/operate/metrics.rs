@@ -130,6 +130,20 @@ fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
 }
 
 #[test]
+fn a_new_leader_counts_the_lag_of_the_dead_one_from_the_election() {
+    let bed = BackupBed::new("");
+    let mut first = bed.node("n1", &["--bootstrap"]);
+    let others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &first.address]));
+    voters(&first.address, 3);
+    (0..10).for_each(|number| first.put("k", &number.to_string()));
+    first.process.end(Signal::KILL);
+    let seen = wait_for("a new leader", || {
+        others.iter().map(scrape).find(|seen| seen[r#"calamus_peer_lag_entries{peer="n1"}"#] > 0.0)
+    });
+    assert!(seen[r#"calamus_peer_lag_entries{peer="n1"}"#] < 10.0, "{seen:?}");
+}
+
+#[test]
 fn the_own_address_serves_neither_the_console_nor_calls() {
     let (bed, probes) = (BackupBed::new(""), free_address());
     let node = bed.node("n1", &["--bootstrap", "--metrics-listen", &probes]);
