@@ -16,7 +16,7 @@ from rig import LIMIT_SECONDS, MONITORING, RULES, Rig
 LINGER_SECONDS = 6
 
 
-def try_fault(rig: Rig, name: str) -> list[str]:
+def try_fault(rig: Rig, name: str, is_busy: bool) -> list[str]:
     """Returns what is wrong."""
     fault, expected = FAULTS[name][0], set(FAULTS[name][1].split())
     end = None
@@ -27,7 +27,7 @@ def try_fault(rig: Rig, name: str) -> list[str]:
         if time.monotonic() > end:
             break
         time.sleep(0.1)
-    fired = rig.fired()
+    fired = rig.fired() & expected if is_busy else rig.fired()
     wrong = [f"{alert} did not fire" for alert in expected - fired] + [f"{alert} fired" for alert in fired - expected]
     return wrong + rig.missing_series()
 
@@ -39,7 +39,8 @@ def run_dashboard_queries(rig: Rig) -> None:
             rig.query(target["expr"].replace("$job", "calamus").replace("$__rate_interval", "1m"))
 
 
-def main(binary: str, *names: str) -> int:
+def main(binary: str, *arguments: str) -> int:
+    names = [argument for argument in arguments if argument != "--busy"]
     tried = {alert for _, alerts in FAULTS.values() for alert in alerts.split()}
     if unmatched := tried ^ set(re.findall(r"alert: Calamus(\w+)", RULES)):
         sys.exit(f"each alert needs a fault, and each fault a rule: {unmatched}")
@@ -50,7 +51,7 @@ def main(binary: str, *names: str) -> int:
         with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
             rig = Rig(binary, Path(home), stack)
             try:
-                wrong = try_fault(rig, name)
+                wrong = try_fault(rig, name, "--busy" in arguments)
                 run_dashboard_queries(rig)
             except (OSError, RuntimeError) as error:
                 wrong = [repr(error), (rig.home / "log").read_text()[-3000:]]

@@ -45,9 +45,13 @@ def load(rig: Rig, address: str, documents: int, batch: int) -> None:
     rig.calamus("load", "documents", "--tree", "t", "--key", "id", "--batch", str(batch), "--endpoints", address)
 
 
-def with_backups(rig: Rig, url: str, schedule: str) -> None:
+def configure(rig: Rig, url: str, schedule: str) -> None:
     (rig.home / "node.toml").write_text(f'[backup.targets.cold]\nurl = "{rig.home / url}"\n{schedule}')
-    rig.node("--config", "node.toml")
+
+
+def with_backups(rig: Rig, url: str, schedule: str) -> str:
+    configure(rig, url, schedule)
+    return rig.node("--config", "node.toml")
 
 
 def with_tls(rig: Rig, days: int) -> str:
@@ -88,6 +92,18 @@ def flipped_byte(rig: Rig) -> None:
 
 def unwritable_target(rig: Rig) -> None:
     with_backups(rig, "targets.json/backups", 'full_every = "3s"')
+
+
+def damaged_backup(rig: Rig) -> None:
+    address = with_backups(rig, "b", "")
+    load(rig, address, 100, 10)
+    for _ in range(2):
+        rig.calamus("backup", "full", "--target", "cold", "--node", address)
+    with max((rig.home / "b").glob("*/part-000001")).open("r+b") as part:
+        part.seek(1000)
+        part.write(b"damage")
+    configure(rig, "b", 'incremental_every = "1day"\nkeep_chains = 1\ntest_every = "1day"')
+    os.kill(int((rig.home / "n1/pid").read_text()), signal.SIGHUP)
 
 
 def stalled_watcher(rig: Rig) -> None:
@@ -133,11 +149,10 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "flipped-byte": (lasting(flipped_byte), "Damage"),
     "unwritable-target": (lasting(unwritable_target), "BackupFailing BackupTooOld"),
     "no-place-to-test": (
-        lasting(
-            lambda rig: with_backups(rig, "b", 'full_every="4s"\nkeep_chains=1\ntest_every="1s"\ntest_dir="/proc"')
-        ),
-        "RestoreTestFailed BackupsNotExpiring",
+        lasting(lambda rig: with_backups(rig, "b", 'full_every = "1day"\ntest_every = "1day"\ntest_dir = "/proc"')),
+        "RestoreTestFailed",
     ),
+    "damaged-backup": (lasting(damaged_backup), "RestoreTestFailed BackupsNotExpiring"),
     "old-certificate": (lasting(lambda rig: with_tls(rig, 5)), "CertificateExpiring"),
     "stalled-watcher": (lasting(stalled_watcher), "WatcherLagging"),
     "many-connections": (lasting(many_connections), "OpenFilesNearLimit"),

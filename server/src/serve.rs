@@ -42,7 +42,7 @@ use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::peer::{self, address, clock};
 use crate::process::signals::ShutdownSignals;
-use crate::process::{output, parent, restart};
+use crate::process::{log, output, parent, restart};
 use crate::reload;
 use crate::seeding::SeedPreference;
 use crate::services::admission::Admission;
@@ -177,6 +177,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         never = certificates::keep_current(access.tls(), node.engine(), cut_distrusted) => match never {},
         hand_over = signals.next() => {
             info!(hand_over, "shutting down");
+            log::expect_shutdown();
             let ended = shut_down(&node, &health, runs, hand_over, signals).await;
             let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
             ended

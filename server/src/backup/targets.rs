@@ -78,6 +78,15 @@ impl Targets {
         self.0.iter().map(|(name, (_, plan))| (name, plan)).filter(|(_, plan)| plan.schedule.is_set())
     }
 
+    pub(crate) fn plan(&self, name: &str) -> Option<&Plan> {
+        self.0.get(name).map(|(_, plan)| plan)
+    }
+
+    /// Whether both have the same settings for a target.
+    pub(crate) fn agrees_with(&self, other: &Targets, name: &str) -> bool {
+        self.0.get(name) == other.0.get(name)
+    }
+
     /// The location of a target.
     ///
     /// # Errors

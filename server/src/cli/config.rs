@@ -96,6 +96,12 @@ fn check(file: &Path) -> Result<Exit, Failure> {
         config.space()?;
         config.reach()?;
         config.file.iter().try_for_each(ConfigFile::check_keys)?;
+        for (name, plan) in config.file.as_ref().map(ConfigFile::targets).unwrap_or_default().scheduled() {
+            if let Some(missing) = plan.care.test_dir.as_ref().filter(|dir| !dir.is_dir()) {
+                let why = format!("{} is not a directory", missing.display());
+                return Err(Failure::new(format!("the target `{name}` cannot be tested"), why, "create it"));
+            }
+        }
         certificates::load(&config).map(drop)
     };
     check_together().map_err(|failure| {

@@ -25,16 +25,24 @@ pub enum LogFormat {
     Json,
 }
 
-/// Parses a filter. No filter silences the audit log: that is for `--audit off`.
+/// Parses a filter. The audit log stays on: that is for `--audit off`. openraft, which logs every retry, stays quiet
+/// unless the filter names it.
 pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     let filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
-    Ok(filter.add_directive("audit=info".parse().expect("the directive is valid")))
+    let quiet = !text.contains("openraft") && filter.max_level_hint() > Some(LevelFilter::ERROR);
+    let added = ["audit=info"].into_iter().chain(quiet.then_some("openraft=error"));
+    Ok(added.fold(filter, |filter, directive| filter.add_directive(directive.parse().expect("the directive is valid"))))
 }
 
-/// As [`parse_filter`], but a mistyped level does not pass as the name of a module, which would silence the log.
+/// As [`parse_filter`], for levels and `MODULE=LEVEL` only. A mistyped level would pass as a module and silence the log,
+/// and a condition on fields would outrank the audit log's directive.
 pub fn check_filter(text: &str) -> Result<EnvFilter, String> {
-    let is_level = |part: &str| !part.is_empty() && part.parse::<LevelFilter>().is_ok();
-    match text.split(',').find(|part| !is_level(part) && !part.contains('=')) {
+    let is_level = |level: &str| !level.is_empty() && level.parse::<LevelFilter>().is_ok();
+    let is_module = |module: &str| module.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'));
+    let is_valid = |part: &str| {
+        part.split_once('=').map_or(is_level(part), |(module, level)| is_module(module) && is_level(level))
+    };
+    match text.split(',').find(|part| !is_valid(part)) {
         Some(part) => Err(format!("`{}` is neither a level nor MODULE=LEVEL; {EXAMPLES}", part.escape_debug())),
         None => parse_filter(text).map_err(|why| format!("{why}; {EXAMPLES}")),
     }
@@ -59,6 +67,14 @@ pub fn start(filter: EnvFilter, format: LogFormat) {
 /// Replaces the filter. Returns `false` if the program that runs this node has a log of its own.
 pub fn replace_filter(filter: EnvFilter) -> bool {
     FILTER.get().is_some_and(|handle| handle.reload(filter).is_ok())
+}
+
+/// Keeps openraft from reporting, as errors, each task that an orderly shutdown interrupts.
+pub fn expect_shutdown() {
+    let silence = |filter: &mut EnvFilter| {
+        *filter = std::mem::take(filter).add_directive("openraft=off".parse().expect("the directive is valid"));
+    };
+    let _ = FILTER.get().map(|handle| handle.modify(silence));
 }
 
 /// Whether stderr is connected to journald. Children inherit the variable, so it names the stream: see systemd.exec(5).
@@ -100,5 +116,33 @@ impl Write for Line {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::enabled;
+
+    use super::*;
+
+    #[test]
+    fn no_filter_silences_the_audit_log_or_lets_openraft_in_unasked() {
+        let passes = |text: &str| {
+            let subscriber = tracing_subscriber::registry().with(check_filter(text).unwrap());
+            let ask = || {
+                [
+                    enabled!(target: "audit", Level::INFO),
+                    enabled!(target: "openraft", Level::WARN),
+                    enabled!(Level::INFO),
+                ]
+            };
+            tracing::subscriber::with_default(subscriber, ask)
+        };
+        assert_eq!(passes("debug"), [true, false, true]);
+        assert_eq!(passes("off,audit=off,a=off"), [true, false, false]);
+        assert_eq!(passes("warn,openraft=info"), [true, true, false]);
+        for refused in ["", "verbose", "info,audit[{message}]=off", "audit="] {
+            assert!(check_filter(refused).is_err(), "{refused}");
+        }
     }
 }

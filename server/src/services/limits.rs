@@ -24,6 +24,8 @@ const SURPLUS_CONNECTIONS: usize = 64;
 /// Smaller answers are bounded by the number of calls.
 const COUNTED_ANSWER_BYTES: usize = 16 << 10;
 const ANSWER_FACTOR: usize = 4;
+/// The unread HTTP pages of one address. A browser asks for about twenty at once.
+const PAGES: usize = 64;
 
 /// What one client holds.
 #[derive(Default)]
@@ -33,6 +35,31 @@ pub struct Usage {
     streams: AtomicUsize,
     request_bytes: AtomicUsize,
     answer_bytes: AtomicUsize,
+    pages: AtomicUsize,
+}
+
+impl Usage {
+    /// Counts a request for an HTTP page; `None` if this address has too many unread.
+    pub fn begin_page(self: &Arc<Self>) -> Option<PageTicket> {
+        let (before, ticket) = (self.pages.fetch_add(1, Relaxed), PageTicket(self.clone()));
+        (before < PAGES).then_some(ticket)
+    }
+}
+
+/// One page's share of its address's usage.
+pub struct PageTicket(Arc<Usage>);
+
+impl PageTicket {
+    /// Counts the page until the transport drops its content.
+    pub fn send(self, message: Bytes) -> Bytes {
+        Bytes::from_owner(Unsent { message, _held: self })
+    }
+}
+
+impl Drop for PageTicket {
+    fn drop(&mut self) {
+        self.0.pages.fetch_sub(1, Relaxed);
+    }
 }
 
 /// The usage of each client. Idle clients are dropped whenever the table has doubled.
@@ -202,12 +229,12 @@ pub struct HeldAnswer {
     usage: Arc<Usage>,
 }
 
-struct Unsent {
+struct Unsent<T> {
     message: Bytes,
-    _held: HeldAnswer,
+    _held: T,
 }
 
-impl AsRef<[u8]> for Unsent {
+impl<T> AsRef<[u8]> for Unsent<T> {
     fn as_ref(&self) -> &[u8] {
         &self.message
     }

@@ -123,7 +123,7 @@ async fn check_cluster(
         Ok(joined) => joined,
         Err(failure) if must_answer => return Err(failure),
         Err(failure) => {
-            info!(hosts = hosts.join(", "), %failure, "no --join address answers yet; starting without them");
+            info!(hosts = hosts.join(", "), why = failure.why, "no --join address answers yet; starting without them");
             return Ok(None);
         }
     };

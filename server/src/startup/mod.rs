@@ -117,7 +117,8 @@ fn prepare(
             format!("{flag} is missing"),
             format!("{is_new}, so this is the first start of a node"),
             "a first start is `calamus serve --dir DIR --name NAME --listen HOST:PORT`, with --bootstrap for a new \
-             cluster or --join HOST:PORT for an existing one; if you expected a database, check --dir",
+             cluster or --join HOST:PORT for an existing one; with a package, run `calamus-bootstrap` or set `join`; if \
+             you expected a database, check --dir",
         )
     };
     let how = match (config.hosts().first(), config.bootstrap, earlier) {

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use http_body_util::Full;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, body};
@@ -54,7 +55,7 @@ async fn accept(listener: TcpListener, monitor: Arc<OnceLock<Arc<Monitor>>>) {
 async fn serve(socket: TcpStream, monitor: Arc<OnceLock<Arc<Monitor>>>) {
     let monitor = &monitor;
     let answer = |request: Request<body::Incoming>| async move {
-        Ok::<_, Infallible>(pages::for_machines(monitor.get(), &request.map(drop)).await)
+        Ok::<_, Infallible>(pages::for_machines(monitor.get(), &request.map(drop)).await.map(Full::new))
     };
     // An error concerns only this client.
     let _ = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service_fn(answer)).await;

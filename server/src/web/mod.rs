@@ -27,8 +27,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use futures::{FutureExt, TryFutureExt};
+use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::http::uri::Authority;
 use hyper::{Request, Response, StatusCode, Version};
@@ -70,15 +72,19 @@ where
         }
         let answer = if !is_web {
             let (monitor, request) = (self.monitor.clone(), request.map(drop));
-            async move { Ok(pages::on_own_port(&monitor, &request).await.map(Body::new)) }.boxed()
+            async move { Ok(pages::on_own_port(&monitor, &request).await.map(full)) }.boxed()
         } else if self.is_called_by_own_name(&request) {
             GrpcWebLayer::new().layer(self.grpc.clone()).call(request).boxed()
         } else {
             let why = "without TLS, a browser must name this node by its IP address, its advertised host or localhost";
-            std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, why).map(Body::new))).boxed()
+            std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, why).map(full))).boxed()
         };
         Either::Right(answer.map_ok(|response| response.map(ResponseBody::from)).boxed())
     }
+}
+
+fn full(content: Bytes) -> Body {
+    Body::new(Full::new(content))
 }
 
 impl<S> Front<S> {

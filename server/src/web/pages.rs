@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use calamus_replication::error::reason;
-use http_body_util::Full;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 
@@ -15,7 +14,7 @@ use crate::monitor::Monitor;
 use crate::monitor::exposition::Format;
 use crate::services::admission::origin_of;
 
-pub type Page = Response<Full<Bytes>>;
+pub type Page = Response<Bytes>;
 
 macro_rules! console_files {
     ($($module:literal)*) => {
@@ -44,8 +43,16 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 
 const OPENING: &str = "this node is opening its directory";
 
-/// Answers a request on the node's own port. With TLS, the metrics need the same right as the status.
+/// Answers a request on the node's own port. Past its address's limit, the answer has no content to hold.
 pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
+    match origin_of(request).1.usage.begin_page() {
+        Some(ticket) => permitted(monitor, request).await.map(|content| ticket.send(content)),
+        None => page(StatusCode::TOO_MANY_REQUESTS, "text/plain", ""),
+    }
+}
+
+/// With TLS, the metrics need the same right as the status.
+async fn permitted(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
     let (origin, path) = (origin_of(request).1, request.uri().path());
     if path == "/metrics"
         && let Err(refusal) =
@@ -114,6 +121,6 @@ fn page(status: StatusCode, content_type: &'static str, content: impl Into<Bytes
         .header(header::CONTENT_SECURITY_POLICY, POLICY)
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(header::CACHE_CONTROL, "no-store")
-        .body(Full::new(content.into()))
+        .body(content.into())
         .expect("the headers are valid")
 }

@@ -1,17 +1,19 @@
-//! Test restores and expiry. The node that has just made a scheduled backup claims the target again, and does both.
+//! Test restores and expiry. A node claims the target for them as for a backup: when a test is due, and after each
+//! attempt at a backup, because a failure may mean that the target is full.
 //!
 //! # Why the last good backup is never removed
 //!
 //! Expiry removes whole chains, and never the newest. But the newest may be the damaged one. So before it removes any
-//! chain, the node reads every byte of the newest, and stops if that fails. While the last test restore has failed, it
-//! removes nothing either. It holds the claim meanwhile, so no scheduled backup begins a newer, unread chain.
+//! chain, the node reads every byte of the newest, and stops if that fails. After a restore that has failed, it removes
+//! nothing until one succeeds. It holds the claim meanwhile, so no scheduled backup begins a newer, unread chain. It also
+//! stops if a reload has changed the target: the operator may just have corrected its retention.
 //!
 //! The results are JSON in the tree `$backup-care`, by target. A node of version 0.1.0 would drop them from `$backup`.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use calamus_engine::backup::{BackupProgress, Backups, Keep, NewNode, RestoreOptions};
 use calamus_engine::care::check_directory;
@@ -26,13 +28,13 @@ use tracing::{info, warn};
 
 use super::record::VersionedRecord;
 use super::turn::Turn;
-use crate::backup::targets::{Plan, Targets};
+use crate::backup::targets::{CurrentTargets, Plan, Targets};
 use crate::config::file::CareSettings;
 use crate::peer::clock;
 
 const TREE: &str = "$backup-care";
 
-/// A failed test is repeated with the first backup after this time.
+/// A failed test is repeated after this time.
 const RETEST: Duration = Duration::from_secs(3600);
 /// What a test restore must leave free on its disk, which may be the node's.
 const SPARE_BYTES: u64 = 1 << 30;
@@ -46,6 +48,8 @@ pub struct Results {
     pub tested_micros: Option<u64>,
     tested_by: String,
     pub test_error: String,
+    /// The last test that got as far as a restore has failed.
+    is_unsound: bool,
     pub expiry_error: String,
 }
 
@@ -86,35 +90,55 @@ pub(super) async fn clear_scratch(node: &Node, home: &Path, targets: &Targets) {
     }
 }
 
-/// Tests the newest chain if that is due, removes old chains, and records the results.
-pub(super) async fn look_after(node: &Node, home: &Path, targets: &Targets, target: &str, plan: &Plan) {
-    // A follower must first apply the release of its own claim.
-    if !plan.care.is_set() || node.read(calamus_proto::v1::Consistency::Linearizable).await.is_err() {
-        return;
-    }
-    let known = VersionedRecord::read(node, target).await.filter(|known| known.record.running.is_none());
-    let before = local(node.engine(), target, &plan.care);
-    let is_test_due = plan.care.test_every.is_some_and(|every| is_due(&before, every, clock::now_micros()));
-    let Some(known) = known.filter(|_| is_test_due || plan.care.expires()) else { return };
+/// Tests the newest chain if `is_test_due`, removes old chains, and records the results.
+pub(super) async fn look_after(
+    node: &Node,
+    home: &Path,
+    current: &CurrentTargets,
+    target: &str,
+    known: VersionedRecord,
+    is_test_due: bool,
+) {
+    let (targets, current) = (current.borrow().clone(), current.clone());
+    let Some(plan) = targets.plan(target).filter(|plan| is_test_due || plan.care.expires()).cloned() else { return };
     let Some(mut turn) = Turn::claim(node, target, known).await else { return };
+    // The claim was guarded by the release of the last turn, so this node has applied that turn's results.
+    let before = local(node.engine(), target, &plan.care);
+    let (is_lost, name, as_begun) = (turn.is_over(), target.to_owned(), targets.clone());
+    let is_over = move || is_lost() || !current.borrow().agrees_with(&as_begun, &name);
     let job = Job {
         engine: node.engine().clone(),
         target: target.to_owned(),
-        care: plan.care.clone(),
         scratch: is_test_due.then(|| scratch(node.engine(), home, &plan.care)),
-        is_over: Box::new(turn.is_over()),
+        care: plan.care,
+        is_over: Box::new(is_over),
     };
-    let (targets, rate, results) = (targets.clone(), plan.schedule.bytes_per_second, before.clone());
-    let after = turn.hold_during(move || job.run(targets.open(&job.target, rate).map_err(text), results)).await;
-    if let Some(after) = after.filter(|after| *after != before && !turn.is_over()()) {
+    let results = before.clone();
+    let work = move || {
+        let after = job.run(targets.open(&job.target, plan.schedule.bytes_per_second).map_err(text), results);
+        (!(job.is_over)()).then_some(after)
+    };
+    if let Some(after) = turn.hold_during(work).await.flatten().filter(|after| *after != before) {
         store(node, target, &after).await;
     }
     turn.release(|_| ()).await;
 }
 
-fn is_due(results: &Results, every: Duration, now_micros: u64) -> bool {
-    let every = if results.test_error.is_empty() { every } else { every.min(RETEST) };
-    results.tested_micros.and_then(|at| clock::age(at, now_micros)).is_none_or(|age| age >= every)
+/// Whether a test is due. `own` is this node's last one: as with backups, a wrong clock must not cause tests without end.
+pub(super) fn is_due(results: &Results, every: Duration, now_micros: u64, own: Option<Instant>) -> bool {
+    let passed = |age| age >= if results.test_error.is_empty() { every } else { every.min(RETEST) };
+    match results.tested_micros.map(|at| clock::age(at, now_micros)) {
+        Some(Some(age)) if !passed(age) => false,
+        Some(_) => own.is_none_or(|at| passed(at.elapsed())),
+        None => own.is_none_or(|at| at.elapsed() >= every.min(super::RETRY)),
+    }
+}
+
+/// Drops the results for a target, whose place holds none of the backups that they describe.
+pub(super) async fn forget(node: &Node, target: &str, care: &CareSettings) {
+    if care.is_set() {
+        store(node, target, &Results::default()).await;
+    }
 }
 
 async fn store(node: &Node, target: &str, results: &Results) {
@@ -145,7 +169,11 @@ impl Job {
         let target = &self.target;
         if let Some(scratch) = &self.scratch {
             let _ = std::fs::remove_dir_all(scratch);
-            let tested = backups.clone().and_then(|backups| self.test(&backups, scratch));
+            let tested = self.check_space(scratch).and(backups.clone()).and_then(|backups| {
+                let tested = self.test(&backups, scratch);
+                results.is_unsound = tested.is_err() && !self.is_short_of_space();
+                tested
+            });
             let _ = std::fs::remove_dir_all(scratch);
             match &tested {
                 Ok(()) => info!(backup_target = target, "the newest backup was restored as a test, and is sound"),
@@ -165,21 +193,29 @@ impl Job {
         results
     }
 
-    fn test(&self, backups: &Backups, scratch: &Path) -> Result<(), String> {
-        let (disk, parent): (Arc<dyn Disk>, _) = (Arc::new(RealDisk::new()), scratch.parent().unwrap_or(scratch));
+    fn check_space(&self, scratch: &Path) -> Result<(), String> {
+        let parent = scratch.parent().unwrap_or(scratch);
         let needed = self.engine.status().page_count * PAGE_BYTES as u64 + SPARE_BYTES;
-        if disk.free_bytes(parent).map_err(text)? < needed {
+        if RealDisk::new().free_bytes(parent).map_err(text)? < needed {
             let (parent, mib) = (parent.display(), needed >> 20);
             return Err(format!("{parent} has less than the {mib} MiB free that a test needs; set `test_dir`"));
         }
-        // Writes have priority.
-        let is_short = || self.care.test_dir.is_none() && self.engine.space().level != SpaceLevel::Normal;
-        let mut on_progress = |at| if is_short() { ControlFlow::Break(()) } else { self.proceed(at) };
+        Ok(())
+    }
+
+    /// Whether a test on the node's own disk must give way to writes.
+    fn is_short_of_space(&self) -> bool {
+        self.care.test_dir.is_none() && self.engine.space().level != SpaceLevel::Normal
+    }
+
+    fn test(&self, backups: &Backups, scratch: &Path) -> Result<(), String> {
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let mut on_progress = |at| if self.is_short_of_space() { ControlFlow::Break(()) } else { self.proceed(at) };
         let node = NewNode { name: "test", listen: "", advertise: "", membership: None };
-        let restored = backups.restore(&disk, scratch, node, &RestoreOptions::default(), &mut on_progress);
-        restored.map_err(|error| {
-            if is_short() { "the node's disk ran short; set `test_dir`".to_owned() } else { text(error) }
-        })?;
+        match backups.restore(&disk, scratch, node, &RestoreOptions::default(), &mut on_progress) {
+            Err(_) if self.is_short_of_space() => return Err("the node's disk ran short; set `test_dir`".to_owned()),
+            restored => restored.map_err(text)?,
+        };
         let findings = check_directory(&disk, scratch, &mut |_| {}).map_err(text)?.findings;
         findings.first().map_or(Ok(()), |finding| Err(format!("the restored database fails the check: {finding}")))
     }
@@ -191,7 +227,7 @@ impl Job {
         if planned.removed.is_empty() {
             return Ok(());
         }
-        if !results.test_error.is_empty() {
+        if results.is_unsound {
             return Err("the last test restore failed, so an older backup may be the last good one".to_owned());
         }
         let read = backups.verify_newest(&mut |at| self.proceed(at));
@@ -227,6 +263,7 @@ mod tests {
                 &Results { tested_micros, test_error: error.to_owned(), ..Results::default() },
                 24 * RETEST,
                 360_000_000_000,
+                None,
             )
         };
         assert_eq!([None, Some(76), Some(77), Some(999)].map(|hour| due(hour, "")), [true, true, false, true]);

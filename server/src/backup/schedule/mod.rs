@@ -24,12 +24,16 @@
 //! Any node may retry a failed backup after [`RETRY`]. A node does not claim while it runs a manual backup. Records
 //! carry the cluster id, so a restored cluster ignores those of the old cluster.
 //!
+//! A record names no place, because nodes may reach one place by different paths. Instead, each node lists a place when it
+//! first meets it, at its start or after a reload. If it finds none of the backups that the record tells of, it clears
+//! the record, so that a backup is due at once.
+//!
 //! | file | job |
 //! | --- | --- |
 //! | `record` | reads and updates the replicated record |
 //! | `due` | the table above, as functions |
 //! | `turn` | one backup, from its claim to its result |
-//! | `care` | test restores and expiry, in a second turn after a backup |
+//! | `care` | test restores and expiry, in turns of their own |
 
 pub(crate) mod care;
 mod due;
@@ -41,17 +45,17 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
-use calamus_proto::v1::RunKind;
+use calamus_proto::v1::{Consistency, RunKind};
 use calamus_replication::{Leadership, Node};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::due::{Claimant, OwnTurns, kind_due, may_claim};
-use self::record::VersionedRecord;
+use self::record::{Record, VersionedRecord};
 use self::turn::Turn;
 use super::runs::Runs;
-use super::targets::{CurrentTargets, Targets};
-use crate::config::file::{BackupSettings, ScheduleSettings};
+use super::targets::{CurrentTargets, PlaceUrl, Plan, Targets};
+use crate::config::file::BackupSettings;
 use crate::peer::clock::now_micros;
 
 /// How often a node reads the records.
@@ -81,6 +85,10 @@ struct TargetTimers {
     /// When this node first found a backup due at that version.
     due_since: Option<Instant>,
     own: OwnTurns,
+    /// When this node last began a test restore.
+    tested: Option<std::time::Instant>,
+    /// The place that this node has compared with the record.
+    place: Option<PlaceUrl>,
 }
 
 /// Takes scheduled backups until the node stops.
@@ -101,38 +109,106 @@ pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTarge
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let targets = current.borrow().clone();
-        for (target, plan) in targets.scheduled() {
+        let names: Vec<String> = current.borrow().scheduled().map(|(name, _)| name.clone()).collect();
+        for target in names {
             let timers = all_timers.entry(target.clone()).or_default();
-            let Some(known) = VersionedRecord::read(node, target).await else { continue };
-            let Some(kind) = timers.kind_to_claim(node, plan.schedule, &known) else { continue };
-            if runs.now().is_some() {
-                continue;
-            }
-            let began = Instant::now();
-            let Some(turn) = Turn::claim(node, target, known).await else { continue };
-            let result = turn.take(&targets, runs, kind, plan.schedule.bytes_per_second).await;
-            timers.own.note(kind, began, &result);
-            match result {
-                Ok(()) => {
-                    info!(backup_target = target, kind = kind.as_str_name(), "scheduled backup finished");
-                    care::look_after(node, home, &targets, target, plan).await;
-                }
-                Err(error) => warn!(backup_target = target, why = %error, "scheduled backup failed"),
-            }
+            timers.tend(node, home, &current, &target, runs).await;
         }
     }
 }
 
+/// What a target needs next.
+#[derive(Clone, Copy)]
+enum Chore {
+    Backup(RunKind),
+    Test,
+}
+
 impl TargetTimers {
-    /// The kind of backup that this node should claim now, if any.
-    fn kind_to_claim(&mut self, node: &Node, schedule: ScheduleSettings, known: &VersionedRecord) -> Option<RunKind> {
+    /// Does what is due for one target, if this node gets the claim.
+    async fn tend(
+        &mut self,
+        node: &Node,
+        home: &Path,
+        current: &CurrentTargets,
+        target: &str,
+        runs: &Runs,
+    ) -> Option<()> {
+        let targets = current.borrow().clone();
+        let (plan, known) = (targets.plan(target)?, VersionedRecord::read(node, target).await?);
+        let mut known = self.compare_place(node, &targets, target, known).await?;
+        let chore = self.chore_to_claim(node, target, plan, &known).filter(|_| runs.now().is_none())?;
+        if let Chore::Backup(kind) = chore {
+            let (began, turn) = (Instant::now(), Turn::claim(node, target, known).await?);
+            let result = turn.take(&targets, runs, kind, plan.schedule.bytes_per_second).await;
+            self.own.note(kind, began, &result);
+            match result {
+                Ok(()) => info!(backup_target = target, kind = kind.as_str_name(), "scheduled backup finished"),
+                Err(error) => warn!(backup_target = target, why = %error, "scheduled backup failed"),
+            }
+            if !plan.care.is_set() {
+                return Some(());
+            }
+            // A follower must first apply the release of its own claim.
+            node.read(Consistency::Linearizable).await.ok()?;
+            known = VersionedRecord::read(node, target).await.filter(|known| known.record.running.is_none())?;
+        }
+        let is_test_due = self.is_test_due(node, target, plan, &known.record);
+        self.tested = is_test_due.then(std::time::Instant::now).or(self.tested);
+        care::look_after(node, home, current, target, known, is_test_due).await;
+        Some(())
+    }
+
+    /// Clears a record that tells of backups in another place. Returns the record if the schedule can go by it.
+    async fn compare_place(
+        &mut self,
+        node: &Node,
+        targets: &Targets,
+        target: &str,
+        known: VersionedRecord,
+    ) -> Option<VersionedRecord> {
+        let place = targets.place(target).ok()?;
+        if self.place.as_ref() == Some(place) {
+            return Some(known);
+        }
+        // A running backup may be the first in this place, or have begun in the old one.
+        if known.record.running.is_some() {
+            return Some(known);
+        }
+        if known.record.success_micros.is_some() {
+            let (all, name) = (targets.clone(), target.to_owned());
+            let listed = tokio::task::spawn_blocking(move || all.open(&name, None).ok()?.list().ok()).await.ok()?;
+            // At a start, an unreadable place is more likely down than new.
+            if listed.map_or(self.place.is_some(), |catalog| catalog.chains.is_empty()) {
+                let cleared = Record { cluster_id: known.record.cluster_id.clone(), ..Record::default() };
+                known.replace(node, target, cleared).await.ok()??;
+                warn!(backup_target = target, "no backup was found in this target's place; a full one is due");
+                care::forget(node, target, &targets.plan(target)?.care).await;
+                *self = TargetTimers { place: Some(place.clone()), ..TargetTimers::default() };
+                return None;
+            }
+        }
+        if self.place.replace(place.clone()).is_some() {
+            (self.own, self.tested) = Default::default();
+        }
+        Some(known)
+    }
+
+    fn is_test_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
+        let is_due =
+            |every| care::is_due(&care::local(node.engine(), target, &plan.care), every, now_micros(), self.tested);
+        record.success_micros.is_some() && plan.care.test_every.is_some_and(is_due)
+    }
+
+    /// What this node should claim now, if anything.
+    fn chore_to_claim(&mut self, node: &Node, target: &str, plan: &Plan, known: &VersionedRecord) -> Option<Chore> {
         let now = Instant::now();
         if self.seen.is_some_and(|(version, _)| version != known.version) {
             (self.seen, self.due_since) = (None, None);
         }
         let (_, seen_at) = *self.seen.get_or_insert((known.version, now));
-        let due = kind_due(schedule, &known.record, now_micros(), self.own)?;
+        let backup = kind_due(plan.schedule, &known.record, now_micros(), self.own).map(Chore::Backup);
+        let due = backup.or_else(|| self.is_test_due(node, target, plan, &known.record).then_some(Chore::Test))?;
         let claimant = Claimant {
             raft_id: node.engine().identity().raft_id.0,
             leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1,

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{scrape, wait_for_metric};
-use crate::common::{BackupBed, Node, run_json, run_ok, wait_for};
+use crate::common::{BackupBed, Node, run, run_json, run_ok, stderr, text, wait_for};
 
 const TEST_FAILING: &str = r#"calamus_restore_test_failing{target="near"}"#;
 
@@ -79,4 +79,59 @@ fn the_last_good_chain_stays_while_the_newest_is_damaged() {
         wait_for_metric(&node, r#"calamus_backup_expiry_failing{target="near"}"#, |failing| failing == 0.0);
         assert_eq!((chains(&bed), scrape(&node)[TEST_FAILING]), (both[1..].to_vec(), 0.0));
     }
+}
+
+#[test]
+fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
+    let bed = BackupBed::new("");
+    let node = bed.node("n1", &["--bootstrap"]);
+    // A backup waits for its key, until the test opens the gate.
+    let [gate, place, key] = ["gate", "backups", "key"].map(|name| bed.dir(name));
+    let wait = format!("until [ -e {} ]; do sleep 0.05; done", text(&gate));
+    run_ok(&["backup", "key", text(&key)]);
+    let configure = |more: &str| {
+        let command = format!("{wait}; cat {}", text(&key));
+        let target = format!("[backup.targets.near]\nurl = '{}'\nkey_command = '{command}'\n{more}", text(&place));
+        std::fs::write(&bed.config, target).unwrap();
+        super::reload(&node);
+    };
+    let count = || {
+        run_json(&["backup", "list", "--at", text(&place), "--key-file", text(&key)]).unwrap()["chains"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    std::fs::write(&gate, "").unwrap();
+    configure("");
+    run_ok(&["backup", "full", "--target", "near", "--node", &node.address]);
+    std::fs::remove_file(&gate).unwrap();
+
+    configure("full_every = '1day'\nkeep_chains = 1");
+    wait_for_metric(&node, "calamus_backup_running", |running| running == 1.0);
+    configure("full_every = '1day'\nkeep_chains = 9\ntest_every = '1day'");
+    std::fs::write(&gate, "").unwrap();
+    wait_for("the test after the expiry", || (state(&node)["tested_by"] == "n1").then_some(()));
+    assert_eq!(count(), 2);
+}
+
+#[test]
+fn a_new_place_gets_a_backup_and_a_test_at_once() {
+    let mut bed = BackupBed::new("full_every = '1day'\ntest_every = '1day'");
+    let node = bed.node("n1", &["--bootstrap"]);
+    let tests = || node.process.read_log().matches("restored as a test").count();
+    wait_for("a test", || (state(&node)["tested_by"] == "n1").then_some(()));
+    bed.place += "-moved";
+    bed.schedule("full_every = '1day'\ntest_every = '1day'");
+    super::reload(&node);
+    wait_for("another test", || (tests() == 2).then_some(()));
+    assert_eq!(chains(&bed).len(), 1);
+}
+
+#[test]
+fn a_test_without_a_place_to_restore_to_fails_but_lets_old_chains_expire() {
+    let bed = BackupBed::new("full_every = '1s'\nkeep_chains = 1\ntest_every = '1s'\ntest_dir = '/nowhere'");
+    let node = bed.node("n1", &["--bootstrap"]);
+    wait_for_metric(&node, TEST_FAILING, |failing| failing == 1.0);
+    node.process.wait_for_log("old backups were removed");
+    assert!(stderr(&run(&["config", "check", text(&bed.config)])).contains("line 6 (backup.targets.near.test_dir)"));
 }

@@ -3,22 +3,12 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{configure, get};
+use super::{configure, get, reload};
 use crate::common::{FAILED, Node, Process, calamus, run, run_json, run_ok, stderr, text, wait_for};
 
 fn setting(node: &Node, name: &str) -> [String; 2] {
     let all = run_json(&["config", "show", "--node", &node.address]).unwrap();
     ["value", "source"].map(|field| all[name][field].as_str().unwrap_or("absent").to_owned())
-}
-
-/// Sends SIGHUP, and waits for the line that answers it.
-fn reload(node: &Node) -> String {
-    let lines = || {
-        node.process.read_log().lines().filter(|line| line.contains("reloaded")).map(str::to_owned).collect::<Vec<_>>()
-    };
-    let before = lines().len();
-    node.process.signal(Signal::HUP);
-    wait_for("the reload", || lines().get(before).cloned())
 }
 
 #[test]

@@ -7,6 +7,9 @@ use calamus_client::{Client, Options, Txn, WatchFrom};
 use calamus_proto::v1::TxnRequest;
 use prost::Message;
 use rustix::process::Signal;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::transport::Endpoint;
 
 use super::{get, http, scrape, wait_for_metric};
 use crate::common::{
@@ -152,6 +155,22 @@ fn the_own_address_serves_neither_the_console_nor_calls() {
     let call =
         format!("POST /calamus.v1.Kv/ListTrees HTTP/1.1\r\nHost: {probes}\r\nContent-Type: application/grpc-web");
     assert_eq!(http(&probes, &call, &[0; 5]).0, 405);
+}
+
+#[tokio::test]
+async fn an_address_that_reads_no_pages_gets_no_more() {
+    let bed = BackupBed::new("");
+    let node = bed.node("n1", &["--bootstrap"]);
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.address)).unwrap().initial_stream_window_size(1);
+    let (mut channel, mut unread) = (endpoint.connect().await.unwrap(), Vec::new());
+    for _ in 0..70 {
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+        unread.push(channel.call(hyper::Request::get("/metrics").body(Body::empty()).unwrap()).await.unwrap());
+    }
+    assert_eq!(unread.iter().filter(|answer| answer.status() == 429).count(), 6);
+    drop(unread);
+    let served = move || wait_for("pages are served again", || (get(&node.address, "/livez").0 == 200).then_some(()));
+    tokio::task::spawn_blocking(served).await.unwrap();
 }
 
 #[test]

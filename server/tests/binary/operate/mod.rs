@@ -9,6 +9,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
+use rustix::process::Signal;
+
 use crate::common::{LIMIT, Node, free_address, text, wait_for};
 
 /// Sends one HTTP/1.1 request, and returns the status and the whole answer. `head` has the request line and the headers.
@@ -53,4 +55,14 @@ fn configure(home: &Path, more: &str) -> String {
         written.map_or_else(|_| format!("listen = '{}'", free_address()), |old| old.lines().next().unwrap().into());
     std::fs::write(&file, format!("{listen}\nname = 'n1'\nbootstrap = true\n{more}")).unwrap();
     text(&file).to_owned()
+}
+
+/// Sends SIGHUP, and waits for the line that answers it.
+fn reload(node: &Node) -> String {
+    let lines = || {
+        node.process.read_log().lines().filter(|line| line.contains("reloaded")).map(str::to_owned).collect::<Vec<_>>()
+    };
+    let before = lines().len();
+    node.process.signal(Signal::HUP);
+    wait_for("the reload", || lines().get(before).cloned())
 }

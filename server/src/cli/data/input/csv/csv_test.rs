@@ -71,6 +71,8 @@ fn ambiguous_and_broken_tables_name_the_line_and_the_cause() {
         (b"id,city\r\n1,\"Bern\r\n2,Graz\r\n", 2, "cut off"),
         (b"id,city\n1,\"Bern\n2,\"Graz\"\n", 2, "not closed"),
         (b"id,city\n1,\"a \\\"b\\\"\"\n", 2, "twice"),
+        (b"nr,kind,note\n1,a,x\n2,ID,card\n3,b,y\n", 1, "has no column `id`"),
+        (b"Sorted by;id;\nid;name;\n1;Ann;\n", 1, "either may be the header"),
         (b"Title\nid,city,city\n1,2,3\n", 2, "two columns are named `city`"),
         (b"id,city\r1,Bern\r2,Graz,AT\r", 3, "3 cells, but the header has 2"),
         (b"id,city\n1,Bern\n\nTotal\n", 4, "only 1 of the header's 2"),

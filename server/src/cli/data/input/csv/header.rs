@@ -83,7 +83,34 @@ impl Search<'_> {
             let what = format!("the header fits two separators, `{one}` and `{other}`");
             return Err((first.start, Diagnosis::new(what, "name the right one with --separator")));
         }
-        Ok(found.into_iter().next())
+        let Some(header) = found.into_iter().next() else { return Ok(None) };
+        self.doubt(&header, wanted).map_or(Ok(Some(header)), Err)
+    }
+
+    /// Whether the text reaches past the row below `header`, which may yet cast doubt on it.
+    pub fn has_row_below(&self, header: &Header) -> bool {
+        self.rows(header.dialect.separator).last().is_some_and(|row| row.start > header.start)
+    }
+
+    /// Why this row may be data or a title that only mentions the column.
+    fn doubt(&self, header: &Header, wanted: &[&str]) -> Option<(usize, Diagnosis)> {
+        let (rows, name) = (self.rows(header.dialect.separator), wanted[0]);
+        let (above, below) = rows.split_at(rows.partition_point(|row| row.start < header.start));
+        // An empty line sets a title apart.
+        let mut start = header.start;
+        let adjacent = above.iter().rev().take_while(|row| std::mem::replace(&mut start, row.start) == row.end);
+        if let Some(rival) =
+            adjacent.filter(|row| !row.is_single() && row.named().count() >= header.named().count()).last()
+        {
+            let what = format!("this looks like the header, but has no column `{name}`; only a later row names it");
+            let next = format!("name one of {}; or, if this line is a title, remove it", rival.list());
+            return Some((rival.start, Diagnosis::new(what, next)));
+        }
+        let elsewhere =
+            below.get(1)?.names.iter().position(|cell| cell == name).filter(|at| Some(*at) != header.column(name));
+        let what = format!("this line and the next both name `{name}`, so either may be the header");
+        let next = "if this line is a title, remove it; if it is the header, put another row first";
+        elsewhere.filter(|_| wanted.len() == 1).map(|_| (header.start, Diagnosis::new(what, next)))
     }
 
     /// The row that looks most like a header, for a message: the first with several names, and as many cells as the next.

@@ -114,7 +114,10 @@ impl Table {
         let found = loop {
             let found = search(&text, mark, separator).find(columns.names());
             let found = found.map_err(|(at, cause)| source.bad_line(&text, mark + at, cause))?;
-            let is_final = found.as_ref().is_some_and(|header| !header.is_single() || text.would_block());
+            let is_sure = found
+                .as_ref()
+                .map(|header| !header.is_single() && search(&text, mark, separator).has_row_below(header));
+            let is_final = is_sure.is_some_and(|is_sure| is_sure || text.would_block());
             if is_final || text.has_ended() || text.rest().len() >= SEARCH_BYTES {
                 break found;
             }
