@@ -303,7 +303,13 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
     let is_bare = |value: &str| {
         !value.trim_start().starts_with(['"', '\'', '[', '{']) && format!("v ={value}").parse::<Table>().is_err()
     };
-    let hint = if value.is_some_and(is_bare) { "; text needs quotes" } else { "" };
+    let hint = match text.lines().nth(number - 1).unwrap_or_default() {
+        line if line.starts_with("```") => "; remove the lines that begin with ```",
+        line if line.contains(['\u{a0}', '\u{200b}']) => "; it has an invisible or no-break space, so type it again",
+        line if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}']) => "; use straight quotes",
+        _ if value.is_some_and(is_bare) => "; text needs quotes",
+        _ => "",
+    };
     if setting.is_some_and(flags::exists) && error.message().starts_with("unknown field") {
         return format!("line {number} ({}): a flag must stand above the first `[table]`", setting.unwrap_or_default());
     }
@@ -396,6 +402,9 @@ mod tests {
             ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1h\"\nkeep_chains = 0", "line 4 (keep_chains)"),
             ("[backup.targets.a]\nurl = \"/a\"\nworkers = 2", "line 3 (workers): a flag must stand above"),
             ("\nworker = 2", "line 2 (worker): there is no such setting; is it `workers`?"),
+            ("workers\u{a0}= 2", "no-break space"),
+            ("name = \u{201c}a\u{201d}", "straight quotes"),
+            ("```toml\nworkers = 2\n```", "remove the lines"),
             ("workers = 0", "line 1 (workers): 0 is not in 1..=64"),
             ("workers = [1, 2]", "one value"),
             ("workers = 1.5", "one value"),

@@ -25,7 +25,18 @@ pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 
 /// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
-    show(client, ask(client).await.map_err(|error| failed(client, &error))?, wide)
+    let mut found = ask(client).await.map_err(|error| failed(client, &error))?;
+    if let Some(relay) = found.node.as_ref().filter(|asked| asked.version.is_empty()).map(|asked| asked.raft_id) {
+        let others = found.members.iter_mut().filter(|node| node.raft_id != relay && !node.unreachable);
+        futures::future::join_all(others.map(ask_version)).await;
+    }
+    show(client, found, wide)
+}
+
+/// Asks a member itself, because a node of version 0.1.0 drops the versions of the others.
+async fn ask_version(member: &mut NodeStatus) {
+    let own = peer::status(&member.address, false, NOTICE_DELAY).await.ok().and_then(|answer| answer.node);
+    member.version = own.filter(|own| own.raft_id == member.raft_id).map_or("unknown".to_owned(), |own| own.version);
 }
 
 /// Reports that no endpoint gave the status.
