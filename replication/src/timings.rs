@@ -1,6 +1,6 @@
 //! Where a write's time goes: the way of the latest frames, the round trips to peers, and the log of slow work.
 //!
-//! Nothing here decides anything. The log store, the network client and the state machine report to [`Timings`], and
+//! Nothing here decides anything. The log store, the network client and the state machine report to `Timings`, and
 //! only metrics and log lines read it.
 
 use std::collections::{HashMap, VecDeque};
