@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 from rig import MONITORING, Rig, fetch, wait_for
 
-# A fault is a generator. It yields whenever the alerts may be read, and goes on if some are still missing.
+# A fault is a generator. It yields whenever the alerts may be read, and continues if some are still missing.
 Fault = Callable[[Rig], Iterator[None]]
 
 

@@ -1,5 +1,6 @@
 //! The lines of `calamus top`, most important first, and its JSON.
 
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::{FrameWay, Latency, NodeActivity, NodeStatus};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -71,7 +72,7 @@ fn state_row(node: &NodeStatus, members: &[NodeStatus], activity: Option<&NodeAc
         role,
         state,
         lag,
-        table::or_dash((!node.unreachable).then(|| bytes(node.page_count * 8192))),
+        table::or_dash((!node.unreachable).then(|| bytes(node.page_count * PAGE_BYTES as u64))),
         free,
         table::or_dash(activity.map(|activity| bytes(activity.memory_bytes))),
         table::or_dash(activity.map(|activity| activity.connections)),

@@ -170,7 +170,7 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     }
 }
 
-/// The first key of a range, and the key after it; that is empty if there is none.
+/// Returns the inclusive start and the exclusive end of a range. An empty end means that the range has no upper bound.
 fn bounds(Range { start, end, prefix }: Range) -> (Vec<u8>, Vec<u8>) {
     if prefix.is_empty() {
         return (start.into(), end.into());

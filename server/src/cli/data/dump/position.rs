@@ -21,7 +21,7 @@ pub(super) struct Job {
     /// The first key of the range.
     #[serde(with = "hex")]
     pub start: Vec<u8>,
-    /// The key after the range; empty if there is none.
+    /// The exclusive end of the range. Empty means that the range has no upper bound.
     #[serde(with = "hex")]
     pub end: Vec<u8>,
     pub output: Format,

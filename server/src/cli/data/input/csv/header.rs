@@ -1,7 +1,7 @@
 //! Finds the header of a table, and with it the separator.
 //!
 //! Nothing is guessed from the shape of the rows. The header is the first row that names the columns which the command
-//! needs, under any of the usual separators. Titles, notes and empty rows may stand above it.
+//! needs, under any of the usual separators. Titles, notes and empty rows may come before it.
 
 use super::row::{self, Cell, Dialect};
 use crate::cli::data::bytes::{escape, shorten};
