@@ -154,7 +154,9 @@ fn a_terabyte_has_few_marks_and_no_large_gap() {
 
 #[test]
 fn a_prefix_becomes_bounds() {
-    let of = |prefix: &'static [u8]| bounds(calamus_client::range::prefix(prefix));
+    let of = |prefix: &'static [u8]| bounds(&calamus_client::range::prefix(prefix)).unwrap();
+    let backwards = calamus_client::Range { start: "z".into(), end: "a".into(), prefix: "".into() };
+    assert_eq!(bounds(&backwards).unwrap_err().exit, crate::cli::Exit::Usage);
     assert_eq!(of(b"a\xff"), (b"a\xff".to_vec(), b"b".to_vec()));
     assert_eq!(of(b"\xff"), (b"\xff".to_vec(), Vec::new()));
 }

@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use calamus_client::{Client, Range, ReadAs};
+use calamus_replication::leader::execute::range::KeyRange;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -125,7 +126,7 @@ fn usage(what: &str, why: &str, next: &str) -> Failure {
 }
 
 pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
-    let (format, (start, end)) = (args.format()?, bounds(args.range.bounds(args.hex)?));
+    let (format, (start, end)) = (args.format()?, bounds(&args.range.bounds(args.hex)?)?);
     if args.position.as_ref().is_some_and(|position| *position == args.file) {
         return Err(usage("--position names the dump itself", "it needs a file of its own", "name another file"));
     }
@@ -171,12 +172,10 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
 }
 
 /// Returns the inclusive start and the exclusive end of a range. An empty end means that the range has no upper bound.
-fn bounds(Range { start, end, prefix }: Range) -> (Vec<u8>, Vec<u8>) {
-    if prefix.is_empty() {
-        return (start.into(), end.into());
-    }
-    let last = prefix.iter().rposition(|byte| *byte != 0xff);
-    (prefix.to_vec(), last.map_or(Vec::new(), |last| [&prefix[..last], &[prefix[last] + 1]].concat()))
+fn bounds(range: &Range) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+    let invalid = |(_, why): (_, String)| usage("the range is invalid", &why, "check --prefix, --from and --to");
+    let range = KeyRange::from_message(Some(range)).map_err(invalid)?;
+    Ok((range.start().to_vec(), range.end().unwrap_or_default().to_vec()))
 }
 
 /// A bar on stderr, if that is a terminal which does not show the dump itself.
