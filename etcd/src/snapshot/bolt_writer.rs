@@ -1,0 +1,185 @@
+//! Writes a bbolt file from sorted entries, one bucket after the other.
+//!
+//! bbolt's own check and its later writes rely on three things: every page belongs to a tree or to the list of free
+//! pages, a branch has at least two children, and a branch's key is the first key of its child.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use bytes::BufMut;
+
+use super::page::{BRANCH, ELEMENT, FREE_LIST, HEADER, Header, IS_BUCKET, LEAF, Meta};
+
+const FREE_LIST_PAGE: u64 = 2;
+const FLUSH_BYTES: usize = 256 << 10;
+const MAX_KEY_BYTES: usize = 32 << 10;
+/// bbolt's offsets have 31 bits.
+const MAX_VALUE_BYTES: usize = 1 << 30;
+
+pub(super) struct BoltWriter {
+    file: File,
+    page_size: usize,
+    /// Whole pages that follow the first `flushed` bytes.
+    buffer: Vec<u8>,
+    flushed: u64,
+    /// Keys and values of the unfinished leaf.
+    data: Vec<u8>,
+    /// The lengths of each key and value in `data`.
+    lengths: Vec<(usize, usize)>,
+    /// The finished leaves of the unfinished tree.
+    leaves: Vec<Child>,
+    /// Name and root page.
+    buckets: Vec<(&'static str, u64)>,
+    /// Of each leaf element.
+    flags: u32,
+}
+
+struct Child {
+    first_key: Box<[u8]>,
+    page: u64,
+}
+
+impl BoltWriter {
+    pub fn new(file: File, page_size: usize) -> Self {
+        // The meta pages are filled in last.
+        let mut buffer = vec![0; 2 * page_size];
+        Header { id: FREE_LIST_PAGE, kind: FREE_LIST, count: 0, overflow: 0 }.encode(&mut buffer);
+        buffer.resize(3 * page_size, 0);
+        let (data, lengths, leaves, buckets) = Default::default();
+        Self { file, page_size, buffer, flushed: 0, data, lengths, leaves, buckets, flags: 0 }
+    }
+
+    /// Adds an entry to the unfinished bucket. Keys must ascend.
+    pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        if key.is_empty() || key.len() > MAX_KEY_BYTES || value.len() > MAX_VALUE_BYTES {
+            return Err(invalid(format!("a name of {} bytes with {} bytes of data", key.len(), value.len())));
+        }
+        // A leaf that has spilled over fills its last page too.
+        let used = HEADER + self.lengths.len() * ELEMENT + self.data.len();
+        if !self.lengths.is_empty() && used + ELEMENT + key.len() + value.len() > used.next_multiple_of(self.page_size)
+        {
+            self.end_leaf()?;
+        }
+        self.data.extend_from_slice(key);
+        self.data.extend_from_slice(value);
+        self.lengths.push((key.len(), value.len()));
+        Ok(())
+    }
+
+    /// Makes a bucket of the entries pushed since the last one.
+    pub fn end_bucket(&mut self, name: &'static str) -> io::Result<()> {
+        let root = self.end_tree()?;
+        self.buckets.push((name, root));
+        Ok(())
+    }
+
+    /// Returns the file and its length.
+    pub fn finish(mut self) -> io::Result<(File, u64)> {
+        self.flags = IS_BUCKET;
+        self.buckets.sort_unstable();
+        for (name, root) in std::mem::take(&mut self.buckets) {
+            self.push(name.as_bytes(), [root.to_le_bytes(), [0; 8]].as_flattened())?;
+        }
+        let root = self.end_tree()?;
+        self.flush()?;
+        let (page_size, pages) = (self.page_size as u32, self.next_page());
+        for id in 0..2 {
+            // Transaction n writes meta page n % 2.
+            let meta = Meta { page_size, root, free_list: FREE_LIST_PAGE, pages, transaction: id + 2 };
+            self.file.write_all_at(&meta.encode(id), id * u64::from(page_size))?;
+        }
+        self.file.set_len(self.flushed)?;
+        Ok((self.file, self.flushed))
+    }
+
+    /// Returns the root page.
+    fn end_tree(&mut self) -> io::Result<u64> {
+        self.end_leaf()?;
+        let mut level = std::mem::take(&mut self.leaves);
+        while level.len() > 1 {
+            let mut above = Vec::new();
+            let mut rest = &level[..];
+            while !rest.is_empty() {
+                let children;
+                (children, rest) = rest.split_at(self.branch_width(rest));
+                above.push(self.write_branch(children)?);
+            }
+            level = above;
+        }
+        Ok(level[0].page)
+    }
+
+    /// How many of `children` go into the next branch. Never one, and one is never left over.
+    fn branch_width(&self, children: &[Child]) -> usize {
+        let mut used = HEADER;
+        let fits = |child: &&Child| {
+            used += ELEMENT + child.first_key.len();
+            used <= self.page_size
+        };
+        match children.iter().take_while(fits).count().max(2) {
+            2 if children.len() == 3 => 3,
+            width if children.len() == width + 1 => width - 1,
+            width => width,
+        }
+    }
+
+    fn write_branch(&mut self, children: &[Child]) -> io::Result<Child> {
+        let page = self.begin_node(BRANCH, children.len(), children.iter().map(|child| child.first_key.len()).sum());
+        let mut distance = children.len() * ELEMENT;
+        for child in children {
+            self.buffer.put_u32_le(distance as u32);
+            self.buffer.put_u32_le(child.first_key.len() as u32);
+            self.buffer.put_u64_le(child.page);
+            distance = distance + child.first_key.len() - ELEMENT;
+        }
+        for child in children {
+            self.buffer.extend_from_slice(&child.first_key);
+        }
+        self.end_node()?;
+        Ok(Child { first_key: children[0].first_key.clone(), page })
+    }
+
+    fn end_leaf(&mut self) -> io::Result<()> {
+        let page = self.begin_node(LEAF, self.lengths.len(), self.data.len());
+        let first_key = self.data[..self.lengths.first().map_or(0, |&(key, _)| key)].into();
+        self.leaves.push(Child { first_key, page });
+        let mut distance = self.lengths.len() * ELEMENT;
+        for (key, value) in self.lengths.drain(..) {
+            for field in [self.flags, distance as u32, key as u32, value as u32] {
+                self.buffer.put_u32_le(field);
+            }
+            distance = distance + key + value - ELEMENT;
+        }
+        self.buffer.append(&mut self.data);
+        self.end_node()
+    }
+
+    /// Writes the header of a node with `bytes` of keys and values, and returns its page.
+    fn begin_node(&mut self, kind: u16, count: usize, bytes: usize) -> u64 {
+        let id = self.next_page();
+        let overflow = (HEADER + count * ELEMENT + bytes).div_ceil(self.page_size) - 1;
+        Header { id, kind, count: count as u16, overflow: overflow as u32 }.encode(&mut self.buffer);
+        id
+    }
+
+    fn end_node(&mut self) -> io::Result<()> {
+        self.buffer.resize(self.buffer.len().next_multiple_of(self.page_size), 0);
+        if self.buffer.len() >= FLUSH_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn next_page(&self) -> u64 {
+        (self.flushed + self.buffer.len() as u64) / self.page_size as u64
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.write_all_at(&self.buffer, self.flushed)?;
+        self.flushed += self.buffer.len() as u64;
+        self.buffer.clear();
+        Ok(())
+    }
+}
+
+pub(super) fn invalid(what: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("a snapshot of etcd cannot hold {what}"))
+}
