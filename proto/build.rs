@@ -5,14 +5,24 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "calamus/v1/kv.proto",
+    "calamus/v1/lease.proto",
     "calamus/v1/watch.proto",
     "calamus/v1/cluster.proto",
     "calamus/v1/backup.proto",
     "calamus/v1/auth.proto",
     "calamus/v1/monitor.proto",
     "calamus/raft/v1/raft.proto",
+];
+
+const ETCD_FILES: [&str; 6] = [
+    "etcd/data.proto",
+    "etcd/cluster.proto",
+    "etcd/auth.proto",
+    "etcd/lock.proto",
+    "etcd/election.proto",
+    "etcd/import.proto",
 ];
 
 /// The messages that hold a secret. `lib.rs` gives them a `Debug` that omits it.
@@ -29,9 +39,8 @@ const ADDED_CALLS: &[(&str, &str, &str)] = &[
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    for file in FILES {
-        println!("cargo:rerun-if-changed={file}");
-    }
+    println!("cargo:rerun-if-changed=calamus");
+    println!("cargo:rerun-if-changed=etcd");
     let descriptors = protox::compile(FILES, ["."])?;
     // For the reflection service.
     let out = PathBuf::from(env::var("OUT_DIR")?);
@@ -42,6 +51,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (file, call, request) in ADDED_CALLS {
         let code = with_default_body(fs::read_to_string(out.join(file))?, call, request);
         fs::write(out.join(file), code.ok_or(format!("the call {call} was not generated as expected"))?)?;
+    }
+
+    if env::var_os("CARGO_FEATURE_ETCD").is_some() {
+        let descriptors =
+            protox::Compiler::new(["."])?.include_imports(true).open_files(ETCD_FILES)?.file_descriptor_set();
+        fs::write(out.join("etcd-descriptors.bin"), descriptors.encode_to_vec())?;
+        tonic_prost_build::configure().bytes(".").codec_path("crate::codec::FittedCodec").compile_fds(descriptors)?;
     }
     Ok(())
 }

@@ -87,7 +87,7 @@ impl Committed {
             Kind::PutNext(next) => OpResult::PutNext { key: next.key, number: next.number },
             Kind::Tree(tree) => OpResult::Tree { changed: tree.changed },
             // Internal to the nodes.
-            Kind::Session(_) => return None,
+            Kind::Session(_) | Kind::Layer(_) => return None,
         })
     }
 

@@ -11,7 +11,7 @@
 
 mod codec;
 
-/// The services for clients: `Kv`, `Ranges`, `Watch`, `Cluster`, `Backup`, `Auth` and `Monitor`.
+/// The services for clients: `Kv`, `Ranges`, `Leases`, `Watch`, `Cluster`, `Backup`, `Auth` and `Monitor`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");
@@ -68,6 +68,33 @@ pub mod raft {
     pub mod v1 {
         tonic::include_proto!("calamus.raft.v1");
     }
+}
+
+/// etcd's v3 API, generated from `proto/etcd/`. Each module has the name of its protobuf package.
+#[cfg(feature = "etcd")]
+#[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
+pub mod etcd {
+    pub mod authpb {
+        tonic::include_proto!("authpb");
+    }
+    pub mod etcdserverpb {
+        tonic::include_proto!("etcdserverpb");
+    }
+    pub mod mvccpb {
+        tonic::include_proto!("mvccpb");
+    }
+    pub mod v3electionpb {
+        tonic::include_proto!("v3electionpb");
+    }
+    pub mod v3lockpb {
+        tonic::include_proto!("v3lockpb");
+    }
+    pub mod importpb {
+        tonic::include_proto!("importpb");
+    }
+
+    /// The encoded descriptors of these packages.
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd-descriptors.bin"));
 }
 
 /// The encoded descriptors of all files, for the reflection service.

@@ -103,6 +103,16 @@ pub mod reason {
         SESSION_FULL = "session_full";
         /// The session limit was reached.
         TOO_MANY_SESSIONS = "too_many_sessions";
+        /// The lease has ended, or never existed.
+        NO_SUCH_LEASE = "no_such_lease";
+        /// The lease has reached its limit of keys.
+        LEASE_FULL = "lease_full";
+        /// The limit of leases was reached.
+        TOO_MANY_LEASES = "too_many_leases";
+        /// A layer refused its request.
+        LAYER_REFUSED = "layer_refused";
+        /// A layer panicked in its request.
+        LAYER_PANICKED = "layer_panicked";
         /// The connection has no TLS, and the node or the call requires it.
         TLS_REQUIRED = "tls_required";
         /// The caller's certificate has expired, or no trusted authority has signed it.

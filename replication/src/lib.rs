@@ -9,7 +9,8 @@
 //! | [`raft`] | the binding to openraft: core, log store, state machine, network client |
 //! | `openraft_gaps` | workarounds for features that openraft lacks |
 //! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
-//! | [`leader`] | transaction execution: merger, guards and operations, sessions; independent of openraft |
+//! | [`leader`] | transaction execution: merger, guards and operations, sessions, leases; independent of openraft |
+//! | [`layer`] | the trait through which a crate adds operations that run on the leader |
 //! | [`types`] | openraft's type configuration, and conversions to engine and wire types |
 //! | [`timings`] | where the time of a write goes, for metrics and the log |
 //! | [`error`] | errors for clients and operators |
@@ -36,6 +37,7 @@ pub mod cluster;
 mod compat;
 pub mod consensus;
 pub mod error;
+pub mod layer;
 pub mod leader;
 pub mod node;
 mod openraft_gaps;

@@ -5,7 +5,11 @@
 //! | [`merger`] | merges queued transactions into batches, proposes them and answers the clients |
 //! | [`execute`] | validates one transaction and runs it on a batch |
 //! | [`sessions`] | ensures that a retried transaction is applied at most once |
+//! | `leases` | keys that end unless their client renews them |
+//! | `layers` | routes requests to sessions, leases and the [layers](crate::layer) of other crates |
 
 pub mod execute;
+mod layers;
+pub(crate) mod leases;
 pub mod merger;
 pub mod sessions;

@@ -10,6 +10,7 @@
 //! 4. The engine writes a final checkpoint and closes. Nothing is appended after that checkpoint.
 
 pub mod forward;
+mod layers;
 pub mod measures;
 pub mod reads;
 pub mod service;
@@ -49,6 +50,8 @@ use crate::cluster::seeding::state::Seeding;
 use crate::cluster::{discovery, failover, leadership, membership, repair, trimming, watchdog};
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{NodeError, TxnError, reason};
+use crate::layer::Layers;
+use crate::layer::feed::Feeding;
 use crate::leader::merger::{Merger, MergerStats, consensus_stopped};
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
@@ -75,6 +78,7 @@ struct NodeParts {
     seeding: Arc<Seeding>,
     seed_pace: Arc<Pace>,
     tasks: Mutex<JoinSet<()>>,
+    _feeds: Vec<Feeding>,
 }
 
 impl Node {
@@ -84,6 +88,15 @@ impl Node {
     /// If the options are inconsistent or the log cannot be read. [`NodeError::RolledBack`] if a peer knows that the
     /// directory was rolled back.
     pub async fn start(engine: Engine, config: NodeConfig) -> Result<Self, NodeError> {
+        Self::start_with_layers(engine, config, Layers::default()).await
+    }
+
+    /// Like [`Self::start`], with further [layers](crate::layer).
+    ///
+    /// # Errors
+    /// Fails as [`Self::start`] does, or if a layer refuses the recovered state.
+    pub async fn start_with_layers(engine: Engine, config: NodeConfig, mut layers: Layers) -> Result<Self, NodeError> {
+        let _feeds = layers::recover(&engine, &mut layers)?;
         let identity = engine.identity();
         // Opening the engine has applied every entry that the journal records as committed.
         let known_committed = engine.applied().log_id;
@@ -109,14 +122,15 @@ impl Node {
         tasks.spawn(repair::run(engine.clone(), core.clone()));
 
         let consensus: Arc<dyn Consensus> = Arc::new(core.clone());
-        let merger = Arc::new(Merger::start(engine.clone(), Arc::clone(&consensus), config.merger.clone()));
+        let merger =
+            Arc::new(Merger::start_with_layers(engine.clone(), Arc::clone(&consensus), config.merger.clone(), layers));
         tokio::spawn(stop_with_the_merger(merger.ended(), core.clone()));
         let reads = Reads::start(engine.clone(), consensus, known_committed);
         let (timeout, reach) = (config.merger.default_timeout, config.reach);
         let forwarding = Forwarding::new(identity.cluster_id, identity.raft_id, config.connect_limit, timeout, reach);
         let (seeding, seed_pace) = (Arc::default(), Arc::new(Pace::new(config.seed_bytes_per_second)));
         let (name, tasks) = (identity.name, Mutex::new(tasks));
-        let parts = NodeParts { name, engine, core, merger, reads, forwarding, seeding, seed_pace, tasks };
+        let parts = NodeParts { name, engine, core, merger, reads, forwarding, seeding, seed_pace, tasks, _feeds };
         Ok(Self { inner: Arc::new(parts) })
     }
 

@@ -88,6 +88,7 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
     const NONE: &[u8] = &[];
     Some(match operation.kind.as_ref()? {
         Kind::Put(put) => ("put", &put.tree, [&put.key, NONE]),
+        Kind::PutLeased(leased) => leased.put.as_ref().map(|put| ("put_leased", &*put.tree, [&put.key[..], NONE]))?,
         Kind::Delete(delete) => ("delete", &delete.tree, [&delete.key, NONE]),
         Kind::DeleteRange(delete) => match &delete.range {
             Some(range) if !range.prefix.is_empty() => ("delete_prefix", &delete.tree, [&range.prefix, NONE]),
@@ -102,7 +103,7 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
         Kind::CreateTree(create) => ("create_tree", &create.tree, [NONE; 2]),
         Kind::DropTree(drop) => ("drop_tree", &drop.tree, [NONE; 2]),
         Kind::RenameTree(rename) => ("rename_tree", &rename.tree, [rename.new_name.as_bytes(), NONE]),
-        Kind::Get(_) | Kind::Scan(_) | Kind::Session(_) => return None,
+        Kind::Get(_) | Kind::Scan(_) | Kind::Session(_) | Kind::Layer(_) => return None,
     })
 }
 

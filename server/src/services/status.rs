@@ -101,7 +101,8 @@ fn code_of(error: &TxnError) -> Code {
         };
     }
     match error.reason {
-        reason::NO_SUCH_TREE => Code::NotFound,
+        reason::NO_SUCH_TREE | reason::NO_SUCH_LEASE => Code::NotFound,
+        reason::LEASE_FULL | reason::TOO_MANY_LEASES => Code::ResourceExhausted,
         reason::OTHER_TIMELINE | reason::NO_SUCH_TXN => Code::FailedPrecondition,
         reason::TREE_EXISTS => Code::AlreadyExists,
         reason::NOT_AN_INTEGER | reason::TREE_KIND => Code::FailedPrecondition,

@@ -5,6 +5,7 @@ use calamus_engine::txn::BatchError;
 
 use super::RunError;
 use crate::error::{TxnError, reason};
+use crate::layer::LayerError;
 
 /// A failure of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,11 +16,13 @@ pub(super) struct Fault {
     retryable: bool,
     /// Whether the transaction is too large for this batch. It may fit in a batch of its own.
     too_large: bool,
+    /// The error of a layer, which reaches the caller as it is.
+    exact: Option<Box<TxnError>>,
 }
 
 impl Fault {
     pub(super) fn new(reason: &'static str, text: impl Into<String>) -> Self {
-        Self { reason, text: text.into(), retryable: false, too_large: false }
+        Self { reason, text: text.into(), retryable: false, too_large: false, exact: None }
     }
 
     pub(super) fn at_guard(mut self, at: usize) -> Self {
@@ -38,6 +41,9 @@ impl Fault {
     }
 
     fn into_error(self) -> TxnError {
+        if let Some(exact) = self.exact {
+            return *exact;
+        }
         let message = format!("{}; nothing was changed", self.text);
         TxnError { retryable: self.retryable, ..TxnError::invalid(self.reason, message) }
     }
@@ -51,6 +57,18 @@ pub(crate) fn batch_run_error(error: BatchError) -> RunError {
 /// Converts an engine error for the client.
 pub(crate) fn batch_fault(error: BatchError) -> TxnError {
     Fault::from(error).into_error()
+}
+
+impl From<LayerError> for Fault {
+    fn from(error: LayerError) -> Self {
+        match error {
+            LayerError::Storage(error) => error.into(),
+            other => {
+                let exact = TxnError::from(other);
+                Fault { exact: Some(Box::new(exact.clone())), ..Fault::new(exact.reason, exact.message) }
+            }
+        }
+    }
 }
 
 impl From<ReadError> for Fault {
@@ -79,6 +97,12 @@ impl From<BatchError> for Fault {
             BatchError::ForgottenReader { .. } | BatchError::NoMemory { .. } => (reason::OVERLOADED, true),
             _ => (reason::STORAGE, true),
         };
-        Fault { reason: word, text: error.to_string(), retryable, too_large: word == reason::TXN_TOO_LARGE }
+        Fault {
+            reason: word,
+            text: error.to_string(),
+            retryable,
+            too_large: word == reason::TXN_TOO_LARGE,
+            exact: None,
+        }
     }
 }

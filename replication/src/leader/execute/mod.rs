@@ -29,14 +29,15 @@ use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::version_compare::Operator;
 use calamus_proto::v1::{
     Add, AddResult, Delete, DeleteRange, DeleteRangeResult, DeleteResult, Entry, GetOperation, GetResult, Guard,
-    Operation, OperationResult, Put, PutNext, PutNextResult, PutResult, RenameTree, ScanOperation, ScanResult,
-    TreeResult, TxnRequest, VersionCompare,
+    LayerResult, Operation, OperationResult, Put, PutNext, PutNextResult, PutResult, RenameTree, ScanOperation,
+    ScanResult, TreeResult, TxnRequest, VersionCompare,
 };
 
 use self::fault::Fault;
 use self::range::KeyRange;
 use self::text::{key_text, kind_name};
 use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
+use super::layers::Hosted;
 use crate::error::{TxnError, reason};
 
 pub(crate) use fault::{batch_fault, batch_run_error};
@@ -64,7 +65,11 @@ pub fn steps(request: &TxnRequest) -> usize {
 pub fn is_short(request: &TxnRequest) -> bool {
     const MOST: usize = 64;
     let touches_one_key = |operation: &Operation| {
-        matches!(operation.kind, Some(Kind::Put(_) | Kind::Delete(_) | Kind::Get(_) | Kind::Add(_)))
+        // A layer says so itself if it takes long.
+        matches!(
+            operation.kind,
+            Some(Kind::Put(_) | Kind::Delete(_) | Kind::Get(_) | Kind::Add(_) | Kind::Layer(_) | Kind::PutLeased(_))
+        )
     };
     steps(request) <= MOST && request.operations.iter().chain(&request.otherwise).all(touches_one_key)
 }
@@ -95,19 +100,34 @@ impl RunError {
 /// # Panics
 /// When a transaction is open on the batch, or the request is not valid.
 pub fn run(batch: &mut Batch, request: &TxnRequest, limits: &Limits) -> Result<Executed, RunError> {
+    run_with(batch, request, limits, None)
+}
+
+/// Like [`run`], with the layers that operations may need.
+pub(super) fn run_with(
+    batch: &mut Batch,
+    request: &TxnRequest,
+    limits: &Limits,
+    layers: Option<&mut Hosted>,
+) -> Result<Executed, RunError> {
     batch.begin_txn();
-    run_open(batch, request, limits).map_err(|fault| {
+    run_open(batch, request, limits, layers).map_err(|fault| {
         batch.rollback_txn();
         fault.into_run_error()
     })
 }
 
-fn run_open(batch: &mut Batch, request: &TxnRequest, limits: &Limits) -> Result<Executed, Fault> {
+fn run_open(
+    batch: &mut Batch,
+    request: &TxnRequest,
+    limits: &Limits,
+    layers: Option<&mut Hosted>,
+) -> Result<Executed, Fault> {
     let guards_held = all_hold(batch, &request.guards)?;
     let (list, operations) =
         if guards_held { ("operation", &request.operations) } else { ("otherwise", &request.otherwise) };
     let mut budget = ResultBudget::new(limits.result_bytes);
-    let results = run_all(batch, list, operations, &mut budget)?;
+    let results = run_all(batch, list, operations, &mut budget, layers)?;
     Ok(Executed { guards_held, results, result_bytes: budget.taken() })
 }
 
@@ -224,13 +244,14 @@ fn run_all(
     list: &str,
     operations: &[Operation],
     budget: &mut ResultBudget,
+    mut layers: Option<&mut Hosted>,
 ) -> Result<Vec<OperationResult>, Fault> {
     let alone = batch.is_empty();
     let mut results = Vec::with_capacity(operations.len());
     for (at, operation) in operations.iter().enumerate() {
         let kind = budget
             .take(RESULT_BYTES)
-            .and_then(|()| run_operation(batch, operation, budget))
+            .and_then(|()| run_operation(batch, operation, budget, layers.as_deref_mut()))
             .map_err(|fault| fault.at_operation(list, at, kind_name(operation)))?;
         if !alone {
             batch.check_record_bound()?;
@@ -240,7 +261,13 @@ fn run_all(
     Ok(results)
 }
 
-fn run_operation(batch: &mut Batch, operation: &Operation, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+fn run_operation(
+    batch: &mut Batch,
+    operation: &Operation,
+    budget: &mut ResultBudget,
+    layers: Option<&mut Hosted>,
+) -> Result<ResultKind, Fault> {
+    let layers = || layers.ok_or_else(|| Fault::new(reason::BAD_OPERATION, "only a node's merger runs this operation"));
     match operation.kind.as_ref().expect("validated") {
         Kind::Put(operation) => put(batch, operation),
         Kind::Delete(operation) => delete(batch, operation),
@@ -252,9 +279,16 @@ fn run_operation(batch: &mut Batch, operation: &Operation, budget: &mut ResultBu
         Kind::CreateTree(operation) => Ok(tree_result(batch.create_tree(&operation.tree)?)),
         Kind::DropTree(operation) => Ok(tree_result(batch.drop_tree(&operation.tree)?)),
         Kind::RenameTree(operation) => rename_tree(batch, operation),
-        Kind::Session(_) => {
-            let text = "a session operation must be the only operation in its transaction";
-            Err(Fault::new(reason::BAD_OPERATION, text))
+        Kind::Session(operation) => Ok(ResultKind::Session(layers()?.run_session(batch, operation)?)),
+        Kind::Layer(operation) => {
+            let response = layers()?.run(batch, operation)?;
+            budget.take(response.len())?;
+            Ok(ResultKind::Layer(LayerResult { response }))
+        }
+        Kind::PutLeased(operation) => {
+            let result = put(batch, operation.put.as_ref().expect("validated"))?;
+            layers()?.bind(batch, operation)?;
+            Ok(result)
         }
     }
 }

@@ -31,6 +31,8 @@ pub fn kind_name(operation: &Operation) -> &'static str {
         Some(Kind::DropTree(_)) => "drop_tree",
         Some(Kind::RenameTree(_)) => "rename_tree",
         Some(Kind::Session(_)) => "session",
+        Some(Kind::Layer(_)) => "layer",
+        Some(Kind::PutLeased(_)) => "put_leased",
     }
 }
 

@@ -13,7 +13,7 @@
 use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
-use calamus_proto::v1::{Guard, Operation, SessionOperation, TxnRequest, guard, version_compare};
+use calamus_proto::v1::{Guard, Operation, PutLeased, SessionOperation, TxnRequest, guard, version_compare};
 
 use super::range::KeyRange;
 use super::text::{key_text, kind_name};
@@ -74,6 +74,13 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
             })?;
         }
     }
+    if limits.system_trees && !sessions::is_session_operation(request) {
+        let mut all = request.operations.iter().chain(&request.otherwise);
+        if all.any(|operation| matches!(operation.kind, Some(Kind::Session(_)))) {
+            let text = "a session operation must be the only operation in its transaction; nothing was changed";
+            return Err(TxnError::invalid(reason::BAD_OPERATION, text));
+        }
+    }
     if let Some(session) = &request.session {
         sessions::is_valid(session).map_err(|text| TxnError::invalid(reason::BAD_SEQUENCE, text))?;
     }
@@ -112,7 +119,7 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
         None => {
             return Err((reason::BAD_OPERATION, "it has no kind, or one that this version does not know".to_owned()));
         }
-        Some(Kind::Put(put)) => {
+        Some(Kind::Put(put) | Kind::PutLeased(PutLeased { put: Some(put), .. })) => {
             check_name(&put.tree, limits)? + check_key(&put.key, limits)? + check_value(&put.value, limits)?
         }
         Some(Kind::Delete(delete)) => check_name(&delete.tree, limits)? + check_key(&delete.key, limits)?,
@@ -138,6 +145,14 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
         }
         Some(Kind::CreateTree(create)) => check_name(&create.tree, limits)?,
         Some(Kind::DropTree(drop)) => check_name(&drop.tree, limits)?,
+        Some(Kind::PutLeased(_)) => return Err((reason::BAD_OPERATION, "it has no put; give one".to_owned())),
+        Some(Kind::Layer(operation)) if limits.system_trees => operation.request.len(),
+        Some(Kind::Layer(_)) => {
+            return Err((
+                reason::BAD_OPERATION,
+                "layers are reached by calls of their own, not by operations".to_owned(),
+            ));
+        }
         Some(Kind::Session(operation)) => check_session(operation, limits)?,
         Some(Kind::RenameTree(rename)) => {
             if rename.tree == rename.new_name {

@@ -26,7 +26,14 @@ impl WorkerRig {
     fn new() -> Self {
         let (consensus, inbox) = (TestConsensus::with_segments(32 << 20), Arc::new(Inbox::new(1 << 20)));
         let (engine, counters) = (consensus.engine.clone(), Arc::<Counters>::default());
-        let worker = Worker::new(engine, consensus.clone(), MergerOptions::default(), inbox.clone(), counters);
+        let worker = Worker::new(
+            engine,
+            consensus.clone(),
+            MergerOptions::default(),
+            inbox.clone(),
+            counters,
+            Default::default(),
+        );
         Self { consensus, inbox, worker }
     }
 

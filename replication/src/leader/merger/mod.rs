@@ -18,7 +18,7 @@
 //!    timeout, is unknown.
 //! 5. **A transaction that changes nothing proposes nothing.** This covers failed guards, reads and execution errors.
 //!    Its answer waits until the state that it saw is committed and a quorum round has confirmed the term.
-//! 6. **Wall time only timestamps records.** Sessions expire by the monotonic clock.
+//! 6. **Wall time only timestamps records.** Sessions and leases expire by the monotonic clock.
 //! 7. **A transaction is too large only if it does not fit alone.** Otherwise it starts the next batch. If sealing
 //!    finds a record too large, nothing was proposed or answered yet, and its transactions run again one by one.
 //! 8. **A session transaction runs only if it has no known outcome**; see `sessions`. A read-only answer is remembered
@@ -45,6 +45,10 @@ mod worker;
 mod chain_test;
 #[cfg(test)]
 mod confirm_test;
+#[cfg(test)]
+mod layer_test;
+#[cfg(test)]
+mod lease_test;
 #[cfg(test)]
 mod long_test;
 #[cfg(test)]
@@ -87,6 +91,7 @@ use super::execute::range::KeyRange;
 use super::execute::{Limits, validate};
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{TxnError, reason};
+use crate::layer::Layers;
 
 pub use options::{MergerOptions, WallClock};
 pub use times::BatchTimes;
@@ -114,10 +119,19 @@ impl Merger {
     /// Outside of a tokio runtime.
     #[must_use]
     pub fn start(engine: Engine, consensus: Arc<dyn Consensus>, options: MergerOptions) -> Self {
+        Self::start_with_layers(engine, consensus, options, Layers::default())
+    }
+
+    pub(crate) fn start_with_layers(
+        engine: Engine,
+        consensus: Arc<dyn Consensus>,
+        options: MergerOptions,
+        layers: Layers,
+    ) -> Self {
         let inbox = Arc::new(Inbox::new(options.queue_bytes));
         let counters = Arc::new(Counters::default());
         let leadership = consensus.leadership();
-        let worker = Worker::new(engine.clone(), consensus, options.clone(), inbox.clone(), counters.clone());
+        let worker = Worker::new(engine.clone(), consensus, options.clone(), inbox.clone(), counters.clone(), layers);
         let task = tokio::spawn(worker.run());
         Self { engine, inbox, counters, leadership, options, task: Mutex::new(Some(task)) }
     }
@@ -197,7 +211,7 @@ impl Merger {
     /// Whether admission is stopped.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.inbox.shared.lock().frozen
+        self.inbox.is_frozen()
     }
 
     /// Waits until no transaction is queued or in flight.
@@ -375,6 +389,10 @@ impl Inbox {
     fn stop(&self) {
         self.shared.lock().stopping = true;
         self.waker.wake();
+    }
+
+    fn is_frozen(&self) -> bool {
+        self.shared.lock().frozen
     }
 
     fn is_stopping(&self) -> bool {

@@ -4,10 +4,11 @@
 //! together with the worker, so that it does not delay heartbeats. A transaction that only turns out to be long during
 //! execution, because of the stored values, is rolled back and runs again on that thread.
 
+use std::time::Duration;
+
 use calamus_disk::ids::{Term, TxnId};
 use calamus_engine::replica::{Footprint, SpaceLevel};
 use calamus_engine::txn::{Batch, BatchError};
-use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{Outcome, TxnResponse};
 use prost::Message;
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use super::{Answer, Reply, Waiting, other_term};
 use crate::consensus::MANY_PAGES;
 use crate::error::{TxnError, reason};
 use crate::leader::execute::{self, RunError, batch_fault, batch_run_error};
-use crate::leader::sessions::{self, Permit, SessionChange, SessionTxn, TableError, Verdict};
+use crate::leader::sessions::{self, Permit, SessionTxn, Verdict};
 
 /// Requests of this total size execute in about a quarter of a millisecond.
 const SHORT_BATCH_BYTES: usize = 256 << 10;
@@ -51,7 +52,7 @@ struct BatchTxn {
     copy: Option<SessionTxn>,
     /// The session's permission, if this copy was executed.
     permit: Option<Permit>,
-    /// Whether this repeats the answer to an earlier copy.
+    /// Whether this reports on an earlier copy or on a session. If the staged state is lost, the outcome is unknown.
     repeated: bool,
 }
 
@@ -111,7 +112,7 @@ impl Worker {
     /// Returns the term if there is work and the pipeline has capacity.
     fn may_stage(&self) -> Option<Term> {
         let term = self.staging_term()?;
-        let may = (!self.queue.is_empty() || self.expiry_due)
+        let may = !self.queue.is_empty()
             && self.chain.has_capacity(term, self.options.pipeline_batches, self.options.pipeline_bytes)
             && self.confirm.held_bytes() < self.options.held_result_bytes;
         may.then_some(term)
@@ -141,13 +142,12 @@ impl Worker {
             Err(error) => return self.refuse_queue(&batch_fault(error)),
         };
         batch.limit_record(self.options.record_bytes);
-        self.sessions.begin_batch(&batch);
+        self.layers.begin_batch(&batch);
+        let now = Duration::from_micros(self.uptime_micros());
+        self.layers.describe_batch(now, self.options.clock.micros(), runs_on == RunsOn::Runtime);
         self.shortage = Shortage::measure(self);
         let mut answers = BatchAnswers { began: Some(Instant::now()), ..BatchAnswers::default() };
-        self.sessions.store_late(&mut batch);
-        if std::mem::take(&mut self.expiry_due) {
-            self.expire_sessions(&mut batch);
-        }
+        self.layers.sessions().store_late(&mut batch);
         while let Some(waiting) = self.queue.pop_front() {
             if waiting.term.is_some_and(|named| named != term) && !fail_points.is_set("forwarded_copy_in_later_term") {
                 answers.done_bytes += waiting.bytes;
@@ -173,17 +173,6 @@ impl Worker {
             || (self.one_by_one > 0 && !answers.ran.is_empty())
     }
 
-    fn expire_sessions(&mut self, batch: &mut Batch) {
-        let now = self.uptime_micros();
-        let shortage = self.shortage.as_ref();
-        let may = |batch: &Batch| shortage.is_none_or(|shortage| shortage.check(batch).is_ok());
-        match self.sessions.expire(batch, now, may) {
-            Ok(0) => {}
-            Ok(count) => self.counters.expired_sessions.add(count),
-            Err(error) => tracing::error!(error = %table_fault(error), "expired sessions cannot be removed"),
-        }
-    }
-
     /// Executes a transaction in the batch. Returns it if it must wait for the next batch.
     pub(super) fn execute(
         &mut self,
@@ -200,14 +189,10 @@ impl Worker {
         if !batch.is_empty() && batch.record_bytes_bound() + waiting.bytes > self.options.record_bytes {
             return Some(waiting);
         }
-        if let Some(operation) = sessions::session_operation(&waiting.request) {
-            let now = self.uptime_micros();
-            let done = self.sessions.run(batch, operation, now, self.options.clock.micros());
-            return self.session_ran(batch, done, waiting, answers);
-        }
+        let now = waiting.request.session.map_or(0, |_| self.uptime_micros());
         let permit = match waiting.request.session {
             None => None,
-            Some(session) => match self.sessions.decide(batch, &waiting.request, session, self.uptime_micros()) {
+            Some(session) => match self.layers.sessions().decide(batch, &waiting.request, session, now) {
                 Ok(Verdict::Run(permit)) => Some(permit),
                 Ok(Verdict::Answer(answer)) => {
                     let copy = SessionTxn::from(session);
@@ -217,12 +202,15 @@ impl Worker {
                     return None;
                 }
                 Err(error) => {
-                    answers.push(BatchTxn::unchanged(waiting, Err(table_fault(error))));
+                    answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
                     return None;
                 }
             },
         };
-        self.run_permitted(batch, waiting, permit, runs_on, answers)
+        let later = self.run_permitted(batch, waiting, permit, runs_on, answers);
+        // A transaction that was kept has said so.
+        self.layers.end_txn(false);
+        later
     }
 
     /// Runs a transaction that has passed the session check. Returns it if it must wait for the next batch.
@@ -239,7 +227,7 @@ impl Worker {
         if runs_on == RunsOn::Runtime {
             limits.result_bytes = limits.result_bytes.min(SHORT_RESULT_BYTES);
         }
-        let executed = match execute::run(batch, &waiting.request, &limits) {
+        let executed = match execute::run_with(batch, &waiting.request, &limits, Some(&mut self.layers)) {
             Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
                 batch.rollback_txn();
                 self.found_long = true;
@@ -247,8 +235,9 @@ impl Worker {
             }
             Ok(executed) => executed,
             Err(RunError::Failed(error))
-                if error.reason == reason::RESULT_TOO_LARGE
-                    && limits.result_bytes < self.options.limits.result_bytes =>
+                if self.layers.takes_long()
+                    || error.reason == reason::RESULT_TOO_LARGE
+                        && limits.result_bytes < self.options.limits.result_bytes =>
             {
                 self.found_long = true;
                 return Some(waiting);
@@ -256,11 +245,13 @@ impl Worker {
             Err(error) => return self.txn_failed(batch, waiting, permit.as_ref(), error, answers),
         };
         // Check before storing the outcome, so that a delete in a session still counts as a delete.
-        if let Some(Err(error)) = self.shortage.as_ref().map(|shortage| shortage.check(batch)) {
+        let footprint = batch.footprint();
+        let changes = footprint != Footprint::Nothing;
+        let footprint = if changes && self.layers.frees_space() { Footprint::Deletes } else { footprint };
+        if let Some(Err(error)) = self.shortage.as_ref().map(|shortage| shortage.admit(footprint)) {
             batch.rollback_txn();
             return self.refuse_for_space(waiting, permit.as_ref(), error, answers);
         }
-        let changes = batch.footprint() != Footprint::Nothing;
         let response = TxnResponse {
             outcome: Outcome::Committed.into(),
             guards_held: executed.guards_held,
@@ -273,16 +264,21 @@ impl Worker {
             && let Err(error) = self.store_outcome(batch, permit, &response)
         {
             batch.rollback_txn();
-            self.sessions.not_stored(permit);
+            self.layers.sessions().not_stored(permit);
             return self.txn_failed(batch, waiting, Some(permit), error, answers);
         }
         let txn_id = batch.commit_txn();
+        self.layers.end_txn(true);
+        if let expired @ 1.. = std::mem::take(&mut self.layers.sessions().just_expired) {
+            self.counters.expired_sessions.add(expired);
+        }
         assert_eq!(txn_id.map_or(0, |id| id.0), response.txn_id, "the response has the assigned txn id");
         let (answer, result_bytes) = (Ok(response), executed.result_bytes);
         if !changes {
             self.remember(permit.as_ref(), &answer);
         }
-        answers.push(BatchTxn { waiting, answer, changed: changes, result_bytes, copy, permit, repeated: false });
+        let repeated = sessions::is_session_operation(&waiting.request);
+        answers.push(BatchTxn { waiting, answer, changed: changes, result_bytes, copy, permit, repeated });
         None
     }
 
@@ -290,7 +286,7 @@ impl Worker {
     fn store_outcome(&mut self, batch: &mut Batch, permit: &Permit, answer: &TxnResponse) -> Result<(), RunError> {
         let alone = batch.is_empty();
         let late = self.options.fail_points().is_set("session_result_not_in_batch");
-        let stored = self.sessions.store(batch, permit, answer, !late);
+        let stored = self.layers.sessions().store(batch, permit, answer, !late);
         stored.and_then(|()| if alone { Ok(()) } else { batch.check_record_bound() }).map_err(batch_run_error)
     }
 
@@ -310,13 +306,14 @@ impl Worker {
         let answer = Err(error.into_error());
         self.remember(permit, &answer);
         let (copy, permit) = (permit.map(|permit| permit.copy), permit.copied());
-        answers.push(BatchTxn { copy, permit, ..BatchTxn::unchanged(waiting, answer) });
+        let repeated = sessions::is_session_operation(&waiting.request);
+        answers.push(BatchTxn { copy, permit, repeated, ..BatchTxn::unchanged(waiting, answer) });
         None
     }
 
     fn remember(&mut self, permit: Option<&Permit>, answer: &Answer) {
         if let Some(permit) = permit {
-            self.sessions.remember(permit, answer);
+            self.layers.sessions().remember(permit, answer);
         }
     }
 
@@ -337,43 +334,10 @@ impl Worker {
         None
     }
 
-    /// Adds the result of a session operation to the batch. Returns the request if it must wait for the next batch.
-    fn session_ran(
-        &mut self,
-        batch: &mut Batch,
-        done: Result<SessionChange, TableError>,
-        waiting: Waiting,
-        answers: &mut BatchAnswers,
-    ) -> Option<Waiting> {
-        match done {
-            Ok(SessionChange::Changed(result)) => {
-                let opens = matches!(result, SessionResultKind::Open(_));
-                if let Some(Err(error)) = self.shortage.as_ref().map(|shortage| shortage.check_session(batch, opens)) {
-                    batch.rollback_txn();
-                    self.sessions.forget_staged();
-                    return self.refuse_for_space(waiting, None, error, answers);
-                }
-                let txn_id = batch.commit_txn().expect("it has changed something");
-                let answer = Ok(sessions::response(result, txn_id.0));
-                answers.push(BatchTxn { changed: true, ..BatchTxn::unchanged(waiting, answer) });
-            }
-            Ok(SessionChange::Unchanged(answer)) => {
-                let answer = answer.map(|result| sessions::response(result, 0));
-                // The answer reflects staged state. If that state is lost, the outcome is unknown.
-                answers.push(BatchTxn { repeated: true, ..BatchTxn::unchanged(waiting, answer) });
-            }
-            Err(error) => {
-                self.sessions.forget_staged();
-                return self.txn_failed(batch, waiting, None, table_run_error(error), answers);
-            }
-        }
-        None
-    }
-
     /// Seals the batch and proposes its record, unless it changed nothing.
     pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: BatchAnswers) {
         let now = self.options.clock.micros();
-        self.sessions.staged(TxnId(batch.builds_on().0 + batch.txns()));
+        self.layers.staged(TxnId(batch.builds_on().0 + batch.txns()));
         let staged = match batch.seal(now) {
             Err(BatchError::TooLarge { .. }) if answers.ran.len() > 1 => {
                 self.forget_batch(&answers);
@@ -404,11 +368,11 @@ impl Worker {
         }
     }
 
-    /// Discards the session state of a batch that could not be sealed.
+    /// Discards what the layers know of a batch that could not be sealed.
     fn forget_batch(&mut self, answers: &BatchAnswers) {
-        self.sessions.forget_staged();
+        self.layers.forget();
         let first = answers.ran.iter().filter(|ran| !ran.repeated);
-        self.sessions.forget(first.filter_map(|ran| ran.copy));
+        self.layers.sessions().forget_answers(first.filter_map(|ran| ran.copy));
     }
 
     /// Fails every transaction of a batch that could not be sealed. A final error is remembered, so that a duplicate
@@ -450,20 +414,6 @@ impl Worker {
     }
 }
 
-fn table_run_error(error: TableError) -> RunError {
-    match error {
-        TableError::Batch(error) => batch_run_error(error),
-        TableError::Bad(what) => RunError::Failed(TxnError::not_committed(
-            reason::STORAGE,
-            format!("the tree {} cannot be read: {what}; was it written by a later version?", sessions::layout::TREE),
-        )),
-    }
-}
-
-fn table_fault(error: TableError) -> TxnError {
-    table_run_error(error).into_error()
-}
-
 /// A space shortage on this node or in the quorum, with the error for the transactions that it excludes.
 pub(super) struct Shortage {
     level: SpaceLevel,
@@ -493,18 +443,7 @@ impl Shortage {
         }
     }
 
-    /// Checks an open session operation. Closing and resolving count as deletes: they write only a few bytes, and let
-    /// the client release its state.
-    fn check_session(&self, batch: &Batch, opens: bool) -> Result<(), TxnError> {
-        if opens { self.check(batch) } else { self.admit(Footprint::Deletes) }
-    }
-
     fn admit(&self, footprint: Footprint) -> Result<(), TxnError> {
         if self.level.admits(footprint) { Ok(()) } else { Err(self.error.clone()) }
-    }
-
-    /// Checks that the space level admits the open transaction.
-    fn check(&self, batch: &Batch) -> Result<(), TxnError> {
-        self.admit(batch.footprint())
     }
 }

@@ -122,6 +122,7 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
         options.clone(),
         inbox.clone(),
         Arc::<Counters>::default(),
+        Default::default(),
     );
     let mut cx = Context::from_waker(Waker::noop());
     let requests = [
@@ -170,14 +171,21 @@ async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
     let rig = SessionRig::new().await;
     rig.merger.stop().await;
     let (engine, inbox) = (rig.consensus.engine.clone(), Arc::new(Inbox::new(1 << 20)));
-    let mut worker = Worker::new(engine.clone(), rig.consensus.clone(), options(), inbox.clone(), Arc::default());
+    let mut worker = Worker::new(
+        engine.clone(),
+        rig.consensus.clone(),
+        options(),
+        inbox.clone(),
+        Arc::default(),
+        Default::default(),
+    );
     let request = rig.of(1, 1, txn((0..400).map(|number| create(&format!("{number:0200}"))).collect()));
     let bytes = validate(&request, &options().limits).unwrap();
     let execute = |worker: &mut Worker| {
         let (mut batch, mut answers) = (engine.begin_batch().unwrap(), BatchAnswers::default());
         let (reply, outcome) = oneshot::channel();
         assert!(inbox.try_reserve(bytes));
-        worker.sessions.begin_batch(&batch);
+        worker.layers.begin_batch(&batch);
         let waiting =
             Waiting { request: request.clone(), term: None, bytes, arrived: tokio::time::Instant::now(), reply };
         assert!(worker.execute(&mut batch, waiting, RunsOn::BlockingThread, &mut answers).is_none());

@@ -8,14 +8,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::BatchError;
-use calamus_proto::v1::TxnResponse;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{Operation, TxnRequest, TxnResponse};
 use futures::Stream;
 use futures::future::BoxFuture;
-use tokio::time::{Sleep, sleep};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, Sleep, sleep};
 use tokio_stream::wrappers::WatchStream;
 
 use super::chain::{Chain, HeldAnswers, InFlight};
@@ -25,8 +28,13 @@ use super::times::BatchTimes;
 use super::{Inbox, Reply, Waiting, consensus_stopped, stopping};
 use crate::consensus::{Consensus, Leadership, Proposed};
 use crate::error::{TxnError, reason};
+use crate::layer::Layers;
 use crate::leader::execute::batch_fault;
-use crate::leader::sessions::{Sessions, layout};
+use crate::leader::layers::Hosted;
+use crate::leader::sessions::Sessions;
+
+/// How often the layers are asked for chores.
+const CHORE_INTERVAL: Duration = Duration::from_millis(100);
 
 enum Mode {
     /// This node does not lead.
@@ -48,11 +56,9 @@ pub(super) struct Worker {
     pub(super) chain: Chain,
     pub(super) confirm: HeldAnswers,
     started: std::time::Instant,
-    pub(super) sessions: Sessions,
-    /// The timer for the next check for expired sessions.
-    expiry: Option<Pin<Box<Sleep>>>,
-    /// Whether the next batch must remove expired sessions.
-    pub(super) expiry_due: bool,
+    pub(super) layers: Hosted,
+    /// When the layers are next asked for chores.
+    chore_timer: Option<Pin<Box<Sleep>>>,
     /// Set while page versions use too much memory to begin a batch.
     memory: Option<BoxFuture<'static, Result<(), BatchError>>>,
     /// This many transactions at the head of the queue each need a batch of their own.
@@ -82,9 +88,10 @@ impl Worker {
         options: MergerOptions,
         inbox: Arc<Inbox>,
         counters: Arc<Counters>,
+        layers: Layers,
     ) -> Self {
         let changes = WatchStream::new(consensus.leadership());
-        let sessions = Sessions::new(options.sessions);
+        let layers = Hosted::new(Sessions::new(options.sessions, options.expiry_interval), layers);
         Self {
             engine,
             consensus,
@@ -95,9 +102,8 @@ impl Worker {
             chain: Chain::default(),
             confirm: HeldAnswers::default(),
             started: std::time::Instant::now(),
-            sessions,
-            expiry: None,
-            expiry_due: false,
+            layers,
+            chore_timer: None,
             memory: None,
             one_by_one: 0,
             found_long: false,
@@ -155,10 +161,10 @@ impl Worker {
         }
         happened |= self.poll_settling(cx);
         happened |= self.poll_memory(cx);
-        happened |= self.poll_expiry(cx);
+        happened |= self.poll_chores(cx);
         happened |= self.stage();
         if let Some(unsent) = self.confirm.poll_round(cx) {
-            self.sessions.forget(unsent);
+            self.layers.sessions().forget_answers(unsent);
             happened = true;
         }
         if let Some(term) = self.leadership.leading()
@@ -171,7 +177,7 @@ impl Worker {
         self.counters.in_flight.set(self.chain.len());
         self.counters.queued.set(self.queue.len());
         self.counters.held.set(self.confirm.held());
-        self.counters.remembered.set(self.sessions.remembered());
+        self.counters.remembered.set(self.layers.sessions().remembered());
         happened
     }
 
@@ -202,29 +208,35 @@ impl Worker {
         true
     }
 
-    /// Periodically checks for expired sessions. The next batch removes them.
-    fn poll_expiry(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Queues what the layers want to do on their own, such as ending expired sessions and leases.
+    fn poll_chores(&mut self, cx: &mut Context<'_>) -> bool {
         if self.staging_term().is_none() {
-            self.expiry = None;
-            self.expiry_due = false;
+            self.chore_timer = None;
             return false;
         }
-        let interval = self.options.expiry_interval;
-        let expiry = self.expiry.get_or_insert_with(|| Box::pin(sleep(interval)));
-        if expiry.as_mut().poll(cx).is_pending() {
+        let interval = self.options.expiry_interval.min(CHORE_INTERVAL);
+        let timer = self.chore_timer.get_or_insert_with(|| Box::pin(sleep(interval)));
+        if timer.as_mut().poll(cx).is_pending() && !self.layers.poll_chores(cx) {
             return false;
         }
-        self.expiry = None;
-        let applied = self.engine.read();
-        // Keep a session that cannot be read. Its next transaction reports the error.
-        self.sessions.sweep(|id| applied.get(layout::TREE, &id.key()).map_or(true, |found| found.is_some()));
-        drop(applied);
-        let now = self.uptime_micros();
-        self.expiry_due = self.sessions.may_expire(now);
+        self.chore_timer = None;
+        self.layers.poll_chores(cx);
+        // A frozen node takes no renewals, so its leases must not age.
+        if self.inbox.is_frozen() {
+            return true;
+        }
+        let (now, inbox) = (Duration::from_micros(self.uptime_micros()), &self.inbox);
+        self.layers.start_chores(&self.engine.read(), now, |operation| {
+            let operations = vec![Operation { kind: Some(Kind::Layer(operation)) }];
+            let (request, (reply, answer)) = (TxnRequest { operations, ..TxnRequest::default() }, oneshot::channel());
+            // A refusal drops the reply, and the layer is asked again later.
+            let _ = inbox.push(Waiting { request, term: None, bytes: 0, arrived: Instant::now(), reply });
+            answer
+        });
         true
     }
 
-    /// Monotonic microseconds since the merger started. Session expiry uses this clock.
+    /// Monotonic microseconds since the merger started. Sessions and leases expire by this clock.
     pub(super) fn uptime_micros(&self) -> u64 {
         #[cfg(test)]
         if let Some(uptime) = &self.options.uptime {
@@ -263,9 +275,10 @@ impl Worker {
         }
         // Batches in flight may still commit, so their clients keep waiting for the outcome.
         self.drop_staged();
+        self.layers.follow();
         self.mode = Mode::Following;
         let unsent = self.confirm.fail_all(&not_leading(now));
-        self.sessions.forget(unsent);
+        self.layers.sessions().forget_answers(unsent);
         self.counters.broken_chains.add(usize::from(!self.chain.is_empty()));
     }
 
@@ -274,12 +287,13 @@ impl Worker {
         if self.engine.staged().batches > 0 {
             self.engine.drop_staged();
         }
-        self.sessions.forget_staged();
+        self.layers.forget();
     }
 
     fn enter_term(&mut self, term: Term) {
         self.drop_staged();
-        self.sessions.begin_term(term);
+        let now = Duration::from_micros(self.uptime_micros());
+        self.layers.lead(term, &self.engine.read(), now);
         if self.chain.newest(term).is_some() {
             // This node led the same term before, and some of those batches have no outcome yet.
             self.mode = Mode::Settling { confirmed: None };
@@ -341,7 +355,7 @@ impl Worker {
             }
         };
         let unsent = self.confirm.not_applied(batch.number);
-        self.sessions.forget(unsent);
+        self.layers.sessions().forget_answers(unsent);
         send_all(batch.answers, &error);
         if self.leadership.leading() == Some(batch.term) {
             self.break_chain();

@@ -1,62 +1,88 @@
-//! Writes sessions and their outcomes to `$sessions`, within the merger's batches.
+//! Sessions as a layer: writes them and their outcomes to `$sessions`.
 
 use std::ops::Bound;
 use std::time::Duration;
 
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
 use calamus_engine::txn::{Batch, BatchError};
-use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{
-    CloseSessionResponse, OpenSessionResponse, OperationResult, Outcome, ResolveResponse, SessionResult, TxnResponse,
+    CloseSessionResponse, OpenSessionResponse, ResolveResponse, SessionOperation, SessionResult, TxnResponse,
     TxnSession,
 };
+use tokio::time::Instant;
 
 use super::decide::{already_answered, no_such_session};
 use super::layout::{COUNTER_KEY, Final, SessionId, SessionRecord, StoredOutcome, TREE};
-use super::table::{Permit, SessionTxn, Sessions, StagedSession, Stored, TableError, limit_results};
+use super::table::{Permit, SessionTxn, Sessions, StagedSession, Stored, limit_results, unreadable};
 use crate::error::{TxnError, reason};
+use crate::layer::{Layer, LayerError, LayerTxn};
 
-/// The maximum number of sessions that one batch expires. Each may have hundreds of outcomes to drop.
+/// The maximum number of sessions that one transaction expires. Each may have hundreds of outcomes to drop.
 const EXPIRED_AT_ONCE: usize = 64;
 
-/// The result of a session operation.
-#[derive(Debug)]
-pub(crate) enum SessionChange {
-    /// The operation wrote something, and its transaction is still open.
-    Changed(SessionResultKind),
-    /// The operation wrote nothing. Its answer needs confirmation.
-    Unchanged(Result<SessionResultKind, TxnError>),
-}
+impl Layer for Sessions {
+    const NAME: &str = "sessions";
+    /// An operation without a kind removes expired sessions. Validation lets none through from outside.
+    type Request = SessionOperation;
+    type Response = SessionResult;
 
-/// Wraps the result of a session operation in a response.
-pub(crate) fn response(result: SessionResultKind, txn_id: u64) -> TxnResponse {
-    let result = SessionResult { kind: Some(result) };
-    TxnResponse {
-        outcome: Outcome::Committed.into(),
-        guards_held: true,
-        txn_id,
-        results: vec![OperationResult { kind: Some(ResultKind::Session(result)) }],
-        // Clients see only the result.
-        ..TxnResponse::default()
+    fn run(&mut self, txn: &mut LayerTxn<'_>, operation: SessionOperation) -> Result<SessionResult, LayerError> {
+        // All but opening write only a few bytes, and let the client release its state.
+        if !matches!(operation.kind, Some(SessionKind::Open(_))) {
+            txn.frees_space();
+        }
+        let kind = match operation.kind {
+            Some(SessionKind::Open(open)) => SessionResultKind::Open(self.open(txn, open.ttl_ms, operation.owner)?),
+            Some(SessionKind::Close(close)) => {
+                let id = SessionId(close.session_id);
+                let closed = self.find(txn, id)?;
+                if closed {
+                    self.remove(txn, id)?;
+                }
+                SessionResultKind::Close(CloseSessionResponse { closed })
+            }
+            Some(SessionKind::Resolve(resolve)) => {
+                let committed = self.resolve(txn, resolve.transaction.unwrap_or_default())?;
+                SessionResultKind::Resolve(ResolveResponse { committed })
+            }
+            None => return self.expire(txn).map(|()| SessionResult::default()),
+        };
+        Ok(SessionResult { kind: Some(kind) })
+    }
+
+    fn lead(&mut self, term: Term, _: &ReadTxn, _: Duration) -> Result<(), LayerError> {
+        self.begin_term(term);
+        Ok(())
+    }
+
+    fn forget(&mut self) {
+        self.forget_staged();
+    }
+
+    fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<SessionOperation>, LayerError> {
+        if self.next_expiry.is_some_and(|next| Instant::now() < next) || applied.tree_info(TREE)?.is_none() {
+            return Ok(Vec::new());
+        }
+        self.next_expiry = Some(Instant::now() + self.expiry_interval);
+        // Keep a session that cannot be read. Its next transaction reports the error.
+        self.sweep(|id| applied.get(TREE, &id.key()).map_or(true, |found| found.is_some()));
+        let is_due = !self.listed || self.expired(micros(now)).next().is_some();
+        Ok(is_due.then(SessionOperation::default).into_iter().collect())
     }
 }
 
-/// Runs `run` in a new transaction. Leaves it open on success and rolls it back on failure.
-fn in_txn<T>(batch: &mut Batch, run: impl FnOnce(&mut Batch) -> Result<T, TableError>) -> Result<T, TableError> {
-    batch.begin_txn();
-    let done = run(batch);
-    if done.is_err() {
-        batch.rollback_txn();
-    }
-    done
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// How many sessions were opened so far.
-fn opened(batch: &Batch) -> Result<u64, TableError> {
+fn opened(batch: &Batch) -> Result<u64, LayerError> {
     let Some(entry) = batch.get(TREE, &COUNTER_KEY)? else { return Ok(0) };
     let bytes: Result<[u8; 8], _> = entry.value.to_vec()?.try_into();
-    Ok(u64::from_le_bytes(bytes.map_err(|_| "the session counter is not 8 bytes long".to_owned())?))
+    Ok(u64::from_le_bytes(bytes.map_err(|_| unreadable("the session counter is not 8 bytes long".to_owned()))?))
 }
 
 impl Sessions {
@@ -108,38 +134,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Runs a session operation. If it writes, its transaction is left open.
-    pub(crate) fn run(
-        &mut self,
-        batch: &mut Batch,
-        (operation, owner): (&SessionKind, u64),
-        now_micros: u64,
-        wall_micros: u64,
-    ) -> Result<SessionChange, TableError> {
-        match operation {
-            SessionKind::Open(open) => self.open(batch, open.ttl_ms, owner, now_micros, wall_micros),
-            SessionKind::Close(close) => {
-                let id = SessionId(close.session_id);
-                let closed = self.find(batch, id)?;
-                let result = SessionResultKind::Close(CloseSessionResponse { closed });
-                if !closed {
-                    return Ok(SessionChange::Unchanged(Ok(result)));
-                }
-                in_txn(batch, |batch| Ok(self.remove(batch, id)?))?;
-                Ok(SessionChange::Changed(result))
-            }
-            SessionKind::Resolve(resolve) => self.resolve(batch, resolve.transaction.unwrap_or_default(), now_micros),
-        }
-    }
-
-    fn open(
-        &mut self,
-        batch: &mut Batch,
-        ttl_millis: u64,
-        owner: u64,
-        now_micros: u64,
-        wall_micros: u64,
-    ) -> Result<SessionChange, TableError> {
+    fn open(&mut self, txn: &mut LayerTxn<'_>, ttl_millis: u64, owner: u64) -> Result<OpenSessionResponse, LayerError> {
         let limits = self.limits;
         let ttl = if ttl_millis == 0 { limits.default_ttl } else { Duration::from_millis(ttl_millis) };
         if !(limits.least_ttl..=limits.most_ttl).contains(&ttl) {
@@ -149,112 +144,75 @@ impl Sessions {
                 limits.least_ttl.as_millis(),
                 limits.most_ttl.as_millis()
             );
-            return Ok(SessionChange::Unchanged(Err(TxnError::invalid(reason::BAD_OPERATION, text))));
+            return Err(TxnError::invalid(reason::BAD_OPERATION, text).into());
         }
-        self.list(batch)?;
+        self.list(txn)?;
         if self.known.len() >= limits.sessions {
             let text = format!(
                 "there are {} sessions, and no more are possible; close some, or wait until some expire that are not used",
                 limits.sessions
             );
-            return Ok(SessionChange::Unchanged(Err(TxnError::invalid(reason::TOO_MANY_SESSIONS, text))));
+            return Err(TxnError::invalid(reason::TOO_MANY_SESSIONS, text).into());
         }
         let ttl_millis = u64::try_from(ttl.as_millis()).expect("checked against a bound");
-        let record = SessionRecord { ttl_millis, opened_micros: wall_micros };
-        let id = in_txn(batch, |batch| {
-            batch.create_tree(TREE)?;
-            let count = 1 + opened(batch)?;
-            let id = SessionId::new(batch.timeline(), count);
-            batch.put(TREE, &COUNTER_KEY, &count.to_le_bytes())?;
-            batch.put(TREE, &id.key(), &record.encode())?;
-            if owner != 0 {
-                batch.put(TREE, &id.owner_key(), &owner.to_le_bytes())?;
-            }
-            Ok(id)
-        })?;
+        let record = SessionRecord { ttl_millis, opened_micros: txn.wall_micros() };
+        let count = 1 + opened(txn)?;
+        let id = SessionId::new(txn.timeline(), count);
+        txn.put(TREE, &COUNTER_KEY, &count.to_le_bytes())?;
+        txn.put(TREE, &id.key(), &record.encode())?;
+        if owner != 0 {
+            txn.put(TREE, &id.owner_key(), &owner.to_le_bytes())?;
+        }
         self.known.insert(id, StagedSession { ttl_millis, stored: Some(Stored::default()) });
-        self.used(id, 0, now_micros);
-        Ok(SessionChange::Changed(SessionResultKind::Open(OpenSessionResponse {
-            session_id: id.0,
-            ttl_ms: ttl_millis,
-        })))
+        self.used(id, 0, micros(txn.now()));
+        Ok(OpenSessionResponse { session_id: id.0, ttl_ms: ttl_millis })
     }
 
-    /// Removes a session and its outcomes, within the open transaction.
-    fn remove(&mut self, batch: &mut Batch, id: SessionId) -> Result<(), BatchError> {
+    /// Removes a session and its outcomes.
+    fn remove(&mut self, txn: &mut LayerTxn<'_>, id: SessionId) -> Result<(), LayerError> {
         let all = id.outcome_key(0)..=id.outcome_key(u64::MAX);
-        batch.delete_range(TREE, Bound::Included(all.start()), Bound::Included(all.end()))?;
-        batch.delete(TREE, &id.key())?;
-        if batch.get(TREE, &id.owner_key())?.is_some() {
-            batch.delete(TREE, &id.owner_key())?;
-        }
+        txn.delete_range(TREE, Bound::Included(all.start()), Bound::Included(all.end()))?;
+        txn.delete(TREE, &id.key())?;
+        txn.delete(TREE, &id.owner_key())?;
         self.known.remove(&id);
         Ok(())
     }
 
-    fn resolve(
-        &mut self,
-        batch: &mut Batch,
-        transaction: TxnSession,
-        now_micros: u64,
-    ) -> Result<SessionChange, TableError> {
+    /// Returns the response of a committed transaction, or else ensures that it never commits.
+    fn resolve(&mut self, txn: &mut LayerTxn<'_>, transaction: TxnSession) -> Result<Option<TxnResponse>, LayerError> {
         let TxnSession { id, sequence, lowest_unanswered: lowest } = transaction;
         let copy = SessionTxn { session: SessionId(id), sequence };
-        if !self.find(batch, copy.session)? {
-            return Ok(SessionChange::Unchanged(Err(no_such_session(copy.session))));
+        if !self.find(txn, copy.session)? {
+            return Err(no_such_session(copy.session).into());
         }
-        let floor = self.used(copy.session, lowest, now_micros);
+        let floor = self.used(copy.session, lowest, micros(txn.now()));
         if sequence < floor {
-            return Ok(SessionChange::Unchanged(Err(already_answered(sequence, floor))));
+            return Err(already_answered(sequence, floor).into());
         }
-        if let Some(stored) = self.stored_outcome(batch, copy)? {
-            let committed = match stored.outcome {
+        if let Some(stored) = self.stored_outcome(txn, copy)? {
+            return Ok(match stored.outcome {
                 Final::Committed(response) => Some(response),
                 Final::Never => None,
-            };
-            return Ok(SessionChange::Unchanged(Ok(SessionResultKind::Resolve(ResolveResponse { committed }))));
+            });
         }
         let never = StoredOutcome { lowest_unanswered: floor, fingerprint: 0, outcome: Final::Never }.encode();
-        in_txn(batch, |batch| {
-            self.drop_answered(batch, copy.session, floor)?;
-            Ok(batch.put(TREE, &copy.session.outcome_key(sequence), &never)?)
-        })?;
+        self.drop_answered(txn.write(TREE)?, copy.session, floor)?;
+        txn.put(TREE, &copy.session.outcome_key(sequence), &never)?;
         let stored = self.stored(copy.session);
         stored.floor = stored.floor.max(floor);
         stored.outcomes.insert(sequence, never.len());
-        Ok(SessionChange::Changed(SessionResultKind::Resolve(ResolveResponse { committed: None })))
+        Ok(None)
     }
 
-    /// Whether an expiry pass is needed, because a session has expired or the sessions are not loaded yet.
-    pub(crate) fn may_expire(&mut self, now_micros: u64) -> bool {
-        !self.listed || self.expired(now_micros).next().is_some()
-    }
-
-    /// Removes expired sessions, one per transaction, until `may` rejects a transaction. Returns their number.
-    pub(crate) fn expire(
-        &mut self,
-        batch: &mut Batch,
-        now_micros: u64,
-        may: impl Fn(&Batch) -> bool,
-    ) -> Result<usize, TableError> {
-        self.list(batch)?;
-        let mut expired: Vec<SessionId> = self.expired(now_micros).collect();
+    fn expire(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+        txn.may_take_long()?;
+        self.list(txn)?;
+        let mut expired: Vec<SessionId> = self.expired(micros(txn.now())).collect();
         expired.sort_unstable();
         expired.truncate(EXPIRED_AT_ONCE);
-        let mut removed = 0;
-        for id in expired {
-            batch.begin_txn();
-            let done = self.remove(batch, id);
-            if done.is_err() || !may(batch) {
-                batch.rollback_txn();
-                self.forget_staged();
-                done?;
-                break;
-            }
-            batch.commit_txn();
-            removed += 1;
-        }
-        Ok(removed)
+        expired.iter().try_for_each(|id| self.remove(txn, *id))?;
+        self.just_expired = expired.len();
+        Ok(())
     }
 
     /// Writes the outcomes that the fail point `session_result_not_in_batch` has delayed.

@@ -2,13 +2,13 @@
 
 use calamus_engine::txn::Batch;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{Operation, TxnRequest, TxnResponse, TxnSession};
 
 use super::MAX_AHEAD;
 use super::layout::{Final, SessionId, StoredOutcome, TREE, fingerprint};
-use super::table::{Permit, SessionTxn, Sessions, TableError};
+use super::table::{Permit, SessionTxn, Sessions, unreadable};
 use crate::error::{TxnError, reason};
+use crate::layer::LayerError;
 
 /// The decision for one copy.
 #[derive(Debug)]
@@ -36,15 +36,10 @@ pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the session operation and its owner, if the request consists of exactly one.
-pub(crate) fn session_operation(request: &TxnRequest) -> Option<(&SessionKind, u64)> {
+/// Whether the request consists of exactly one session operation.
+pub(crate) fn is_session_operation(request: &TxnRequest) -> bool {
     let alone = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
-    match &request.operations[..] {
-        [Operation { kind: Some(Kind::Session(operation)) }] if alone => {
-            Some((operation.kind.as_ref()?, operation.owner))
-        }
-        _ => None,
-    }
+    alone && matches!(request.operations[..], [Operation { kind: Some(Kind::Session(_)) }])
 }
 
 pub(crate) fn no_such_session(id: SessionId) -> TxnError {
@@ -93,7 +88,7 @@ impl Sessions {
         request: &TxnRequest,
         session: TxnSession,
         now_micros: u64,
-    ) -> Result<Verdict, TableError> {
+    ) -> Result<Verdict, LayerError> {
         let TxnSession { sequence, lowest_unanswered: lowest, .. } = session;
         let copy = SessionTxn { session: SessionId(session.id), sequence };
         if !self.find(batch, copy.session)? {
@@ -136,12 +131,12 @@ impl Sessions {
         &mut self,
         batch: &Batch,
         copy: SessionTxn,
-    ) -> Result<Option<StoredOutcome>, TableError> {
+    ) -> Result<Option<StoredOutcome>, LayerError> {
         if !self.stored(copy.session).outcomes.contains_key(&copy.sequence) {
             return Ok(None);
         }
         let Some(entry) = batch.get(TREE, &copy.session.outcome_key(copy.sequence))? else { return Ok(None) };
-        Ok(Some(StoredOutcome::decode(&entry.value.to_vec()?)?))
+        Ok(Some(StoredOutcome::decode(&entry.value.to_vec()?).map_err(unreadable)?))
     }
 }
 

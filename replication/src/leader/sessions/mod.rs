@@ -80,17 +80,16 @@
 //! | `layout` | keys and values of `$sessions` |
 //! | `table` | the leader's cache and remembered answers |
 //! | `decide` | whether a copy is executed |
-//! | `change` | storing outcomes; opening, closing, resolving, expiry |
+//! | `change` | storing outcomes; the [layer](crate::layer) for opening, closing, resolving, expiry |
 
 mod change;
 mod decide;
 pub mod layout;
 mod table;
 
-pub(crate) use change::{SessionChange, response};
-pub(crate) use decide::{Verdict, is_valid, no_such_session, session_operation};
+pub(crate) use decide::{Verdict, is_session_operation, is_valid, no_such_session};
 use std::time::Duration;
-pub(crate) use table::{Permit, SessionTxn, Sessions, TableError};
+pub(crate) use table::{Permit, SessionTxn, Sessions};
 
 /// The limits of sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,16 +4,18 @@
 //! *Remembered answers* last for the whole term, because a sent answer cannot be taken back.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
-use calamus_disk::ids::{Term, Timeline, TxnId};
-use calamus_engine::tree::btree::ReadError;
-use calamus_engine::txn::{Batch, BatchError};
+use calamus_disk::ids::{Term, Timeline};
+use calamus_engine::txn::Batch;
 use calamus_proto::v1::{TxnResponse, TxnSession};
 use prost::Message;
+use tokio::time::Instant;
 
 use super::SessionLimits;
 use super::layout::{FIRST_SESSION_KEY, SessionId, SessionRecord, StoredOutcome, TREE};
 use crate::error::TxnError;
+use crate::layer::LayerError;
 
 /// Identifies a session transaction. All of its copies have the same value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -91,8 +93,11 @@ pub(super) struct TermMemory {
 /// The leader's view of all sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    /// The cached staged state is valid only for a batch that builds on this transaction.
-    builds_on: Option<TxnId>,
+    /// How often to look for expired sessions, and when to do so next.
+    pub(super) expiry_interval: Duration,
+    pub(super) next_expiry: Option<Instant>,
+    /// The sessions that the open transaction has removed because they expired.
+    pub(crate) just_expired: usize,
     /// Outcomes delayed by the fail point `session_result_not_in_batch`.
     pub(super) late: Vec<([u8; 17], Vec<u8>)>,
     pub(super) limits: SessionLimits,
@@ -109,41 +114,21 @@ pub(crate) struct Sessions {
     remembered: usize,
 }
 
-/// Why the tree could not be read.
-#[derive(Debug)]
-pub(crate) enum TableError {
-    Batch(BatchError),
-    /// The tree contains a value that cannot be decoded.
-    Bad(String),
-}
-
-impl From<BatchError> for TableError {
-    fn from(error: BatchError) -> Self {
-        Self::Batch(error)
-    }
-}
-
-impl From<ReadError> for TableError {
-    fn from(error: ReadError) -> Self {
-        Self::Batch(error.into())
-    }
-}
-
-impl From<String> for TableError {
-    fn from(error: String) -> Self {
-        Self::Bad(error)
-    }
+/// The tree contains a value that cannot be decoded.
+pub(super) fn unreadable(what: String) -> LayerError {
+    LayerError::unreadable(TREE, what)
 }
 
 impl Sessions {
-    pub(crate) fn new(limits: SessionLimits) -> Self {
-        Self { limits, ..Self::default() }
+    pub(crate) fn new(limits: SessionLimits, expiry_interval: Duration) -> Self {
+        Self { limits, expiry_interval, ..Self::default() }
     }
 
     /// Called when this node starts leading. Remembered answers survive if the term is unchanged.
-    pub(crate) fn begin_term(&mut self, term: Term) {
+    pub(super) fn begin_term(&mut self, term: Term) {
         self.forget_staged();
         self.late.clear();
+        self.next_expiry = Some(Instant::now() + self.expiry_interval);
         if self.term != Some(term) {
             self.term = Some(term);
             self.began_micros = None;
@@ -153,38 +138,21 @@ impl Sessions {
     }
 
     /// Clears the cache of the staged state, after a staged or open batch was dropped.
-    pub(crate) fn forget_staged(&mut self) {
+    pub(super) fn forget_staged(&mut self) {
         self.known.clear();
         self.listed = false;
-        self.builds_on = None;
-    }
-
-    /// Clears the cache unless `batch` builds on the previous batch. An entry with an unknown outcome may have been
-    /// applied in between.
-    ///
-    /// Comparing txn ids is enough, because the merger begins no batch while another entry could still be applied
-    /// under the txn id of a batch in flight (rule 3 of the merger).
-    pub(crate) fn begin_batch(&mut self, batch: &Batch) {
-        if self.builds_on != Some(batch.builds_on()) {
-            self.forget_staged();
-            self.builds_on = Some(batch.builds_on());
-        }
-    }
-
-    /// Records the last transaction of the batch that is being staged.
-    pub(crate) fn staged(&mut self, last: TxnId) {
-        self.builds_on = Some(last);
+        self.just_expired = 0;
     }
 
     /// Loads all sessions into the cache.
-    pub(super) fn list(&mut self, batch: &Batch) -> Result<(), TableError> {
+    pub(super) fn list(&mut self, batch: &Batch) -> Result<(), LayerError> {
         if self.listed {
             return Ok(());
         }
         if let Some(mut cursor) = batch.cursor(TREE)? {
             let mut there = cursor.seek(&FIRST_SESSION_KEY)?;
             while there && let Some(id) = SessionId::from_key(cursor.key()) {
-                let record = SessionRecord::decode(&cursor.value().to_vec()?)?;
+                let record = SessionRecord::decode(&cursor.value().to_vec()?).map_err(unreadable)?;
                 self.known.entry(id).or_insert(StagedSession { ttl_millis: record.ttl_millis, stored: None });
                 there = cursor.next()?;
             }
@@ -195,7 +163,7 @@ impl Sessions {
     }
 
     /// Returns whether the session exists, and loads its outcomes if so.
-    pub(super) fn find(&mut self, batch: &Batch, id: SessionId) -> Result<bool, TableError> {
+    pub(super) fn find(&mut self, batch: &Batch, id: SessionId) -> Result<bool, LayerError> {
         if !id.is_of(batch.timeline()) {
             return Ok(false);
         }
@@ -204,7 +172,7 @@ impl Sessions {
                 return Ok(false);
             }
             let Some(entry) = batch.get(TREE, &id.key())? else { return Ok(false) };
-            let record = SessionRecord::decode(&entry.value.to_vec()?)?;
+            let record = SessionRecord::decode(&entry.value.to_vec()?).map_err(unreadable)?;
             self.known.insert(id, StagedSession { ttl_millis: record.ttl_millis, stored: None });
         }
         let known = self.known.get_mut(&id).expect("it is known");
@@ -247,7 +215,7 @@ impl Sessions {
     }
 
     /// Forgets remembered answers that will not be sent after all.
-    pub(crate) fn forget(&mut self, copies: impl IntoIterator<Item = SessionTxn>) {
+    pub(crate) fn forget_answers(&mut self, copies: impl IntoIterator<Item = SessionTxn>) {
         for copy in copies {
             let removed = self.memory.get_mut(&copy.session).and_then(|memory| memory.answers.remove(&copy.sequence));
             self.remembered -= usize::from(removed.is_some());
@@ -260,7 +228,7 @@ impl Sessions {
 
     /// Forgets the answers of sessions that exist in neither the staged nor the applied state. Their ids are never
     /// reused. A removal that is only staged may still be dropped, so it does not count. Requires a complete cache.
-    pub(crate) fn sweep(&mut self, mut is_applied: impl FnMut(SessionId) -> bool) {
+    pub(super) fn sweep(&mut self, mut is_applied: impl FnMut(SessionId) -> bool) {
         if !self.listed {
             return;
         }
@@ -286,13 +254,13 @@ impl Sessions {
     }
 }
 
-fn load(batch: &Batch, id: SessionId) -> Result<Stored, TableError> {
+fn load(batch: &Batch, id: SessionId) -> Result<Stored, LayerError> {
     let mut stored = Stored::default();
     let Some(mut cursor) = batch.cursor(TREE)? else { return Ok(stored) };
     let mut there = cursor.seek(&id.outcome_key(0))?;
     while there && let Some(sequence) = id.sequence_of(cursor.key()) {
         let value = cursor.value().to_vec()?;
-        stored.floor = stored.floor.max(StoredOutcome::lowest_unanswered(&value)?);
+        stored.floor = stored.floor.max(StoredOutcome::lowest_unanswered(&value).map_err(unreadable)?);
         stored.outcomes.insert(sequence, value.len());
         there = cursor.next()?;
     }

@@ -1,0 +1,117 @@
+//! A layer without its types, behind a guard against its panics.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use bytes::Bytes;
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
+use calamus_engine::txn::Batch;
+use calamus_proto::v1::TxnResponse;
+use prost::Message;
+use tokio::sync::oneshot;
+
+pub(crate) use super::txn::{Setting, no_such_layer};
+use super::{FeedReader, Layer, LayerError, LayerTxn};
+use crate::error::{TxnError, reason};
+
+/// [`Layer`], with encoded messages.
+pub(crate) trait Erased: Send {
+    fn run(&mut self, txn: &mut LayerTxn<'_>, request: Bytes) -> Result<Bytes, LayerError>;
+    fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError>;
+    fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError>;
+    fn follow(&mut self);
+    fn forget(&mut self);
+    fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Bytes>, LayerError>;
+    fn reader(&mut self) -> Option<Box<dyn FeedReader>>;
+}
+
+impl<L: Layer> Erased for L {
+    fn run(&mut self, txn: &mut LayerTxn<'_>, request: Bytes) -> Result<Bytes, LayerError> {
+        let request = L::Request::decode(request).map_err(|error| {
+            TxnError::invalid(reason::BAD_OPERATION, format!("the layer {} cannot read the request: {error}", L::NAME))
+        })?;
+        Ok(Layer::run(self, txn, request)?.encode_to_vec().into())
+    }
+
+    fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
+        Layer::recover(self, state)
+    }
+
+    fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+        Layer::lead(self, term, state, now)
+    }
+
+    fn follow(&mut self) {
+        Layer::follow(self);
+    }
+
+    fn forget(&mut self) {
+        Layer::forget(self);
+    }
+
+    fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Bytes>, LayerError> {
+        Ok(Layer::chores(self, state, now)?.iter().map(|request| request.encode_to_vec().into()).collect())
+    }
+
+    fn reader(&mut self) -> Option<Box<dyn FeedReader>> {
+        Layer::reader(self)
+    }
+}
+
+/// A layer, and what the merger keeps for it.
+pub(crate) struct Slot<L: ?Sized = dyn Erased> {
+    pub(crate) name: &'static str,
+    /// The term for which [`Layer::lead`] has yet to succeed.
+    pub(crate) must_lead: Option<Term>,
+    /// Whether it has written in the open transaction.
+    pub(crate) has_written: bool,
+    /// The answers to its chores that are still running.
+    pub(crate) chores: Vec<oneshot::Receiver<Result<TxnResponse, TxnError>>>,
+    /// Whether its last chores failed. Only the first failure in a row is logged.
+    pub(crate) is_failing: bool,
+    pub(crate) layer: L,
+}
+
+impl<L: Layer> Slot<L> {
+    pub(crate) fn new(layer: L) -> Self {
+        Self { name: L::NAME, must_lead: None, has_written: false, chores: Vec::new(), is_failing: false, layer }
+    }
+}
+
+impl<L: Erased + ?Sized> Slot<L> {
+    /// Calls the layer. A panic becomes an error, and clears the layer's caches.
+    pub(crate) fn guarded<T>(&mut self, call: impl FnOnce(&mut L) -> Result<T, LayerError>) -> Result<T, LayerError> {
+        catch_unwind(AssertUnwindSafe(|| call(&mut self.layer))).unwrap_or_else(|_| {
+            self.forget();
+            let text =
+                format!("the layer {} panicked, which is a bug: see the leader's log; nothing was changed", self.name);
+            Err(TxnError::invalid(reason::LAYER_PANICKED, text).into())
+        })
+    }
+
+    /// Calls the layer inside the open transaction.
+    pub(crate) fn in_txn<T>(
+        &mut self,
+        batch: &mut Batch,
+        setting: &mut Setting,
+        call: impl FnOnce(&mut L, &mut LayerTxn<'_>) -> Result<T, LayerError>,
+    ) -> Result<T, LayerError> {
+        if self.must_lead.is_some() {
+            let text = format!(
+                "the layer {} has not started on the leader, whose log says why; nothing was changed",
+                self.name
+            );
+            return Err(TxnError::not_committed(reason::RECOVERING, text).into());
+        }
+        let (name, mut has_written) = (self.name, self.has_written);
+        let result = self.guarded(|layer| call(layer, &mut LayerTxn::new(batch, name, setting, &mut has_written)));
+        self.has_written = has_written;
+        result
+    }
+
+    pub(crate) fn forget(&mut self) {
+        // The panic is in the log, and nothing else can be done about it.
+        let _ = catch_unwind(AssertUnwindSafe(|| self.layer.forget()));
+    }
+}

@@ -1,0 +1,209 @@
+//! Layers: features that are built on ordered transactions, and run inside the leader's batches.
+//!
+//! A [`Layer`] has a name, trees that only it writes, and requests of its own. [`Node::call`](crate::Node::call) takes a
+//! request on any node. The leader runs it as one transaction, on the newest staged state, with no other writer in
+//! between. Followers copy the changed pages and run nothing, so a layer may use clocks and random numbers. Sessions,
+//! leases and the etcd API are layers.
+//!
+//! A request has the outcomes of any transaction. If it changes nothing, it costs no log entry, and a quorum confirms
+//! the leader before the answer is sent. If it fails or panics, only its own transaction is rolled back.
+//!
+//! # A counter with a limit
+//!
+//! ```
+//! use calamus_replication::layer::{Layer, LayerError, LayerTxn, Layers};
+//! use calamus_replication::{Node, NodeConfig};
+//!
+//! struct Seats;
+//!
+//! #[derive(prost::Message)]
+//! struct Book {
+//!     #[prost(string, tag = "1")]
+//!     show: String,
+//!     #[prost(uint64, tag = "2")]
+//!     limit: u64,
+//! }
+//!
+//! impl Layer for Seats {
+//!     const NAME: &str = "seats";
+//!     type Request = Book;
+//!     type Response = u64;
+//!
+//!     fn run(&mut self, txn: &mut LayerTxn<'_>, Book { show, limit }: Book) -> Result<u64, LayerError> {
+//!         let stored = txn.get("$seats", show.as_bytes())?.map(|entry| entry.value.to_vec()).transpose()?;
+//!         let taken = stored.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
+//!         if taken >= limit {
+//!             return Err(LayerError::refused("sold out"));
+//!         }
+//!         txn.put("$seats", show.as_bytes(), &(taken + 1).to_le_bytes())?;
+//!         Ok(taken + 1)
+//!     }
+//! }
+//!
+//! # async fn example(engine: calamus_engine::replica::Engine) -> Result<(), Box<dyn std::error::Error>> {
+//! // Every node of the cluster must have the layer, because any of them may lead.
+//! let node = Node::start_with_layers(engine, NodeConfig::default(), Layers::default().with(Seats)).await?;
+//! let seat = node.call::<Seats>(&Book { show: "matinee".into(), limit: 2 }).await?.response;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Memory
+//!
+//! What a request writes is only *staged*, and may be lost. So the trees are the truth, and a layer's memory is either a
+//! cache that [`Layer::forget`] clears, or harmless if it is ahead of the trees, like a [`LeaseClock`].
+
+mod clock;
+pub(crate) mod erased;
+pub(crate) mod feed;
+mod txn;
+
+#[cfg(test)]
+mod clock_test;
+
+use std::time::Duration;
+
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
+use calamus_engine::tree::btree::ReadError;
+use calamus_engine::txn::BatchError;
+use prost::Message;
+
+pub use self::clock::LeaseClock;
+use self::erased::Slot;
+pub use self::feed::FeedReader;
+pub use self::txn::LayerTxn;
+use crate::error::{TxnError, reason};
+
+/// A feature that runs inside the leader's batches; see the [module](self).
+///
+/// The methods run on the task that stages all writes, so they must not wait. `now` is the node's monotonic clock.
+pub trait Layer: Send + 'static {
+    /// The layer owns the tree `$NAME`, and all trees that begin with `$NAME.`.
+    const NAME: &str;
+    /// What a caller asks for.
+    type Request: Message + Default;
+    /// What it gets.
+    type Response: Message + Default;
+
+    /// Runs a request as one transaction. It may run again, if its first run was rolled back to fit another batch.
+    ///
+    /// # Errors
+    /// An error rolls the transaction back, and reaches the caller.
+    fn run(&mut self, txn: &mut LayerTxn<'_>, request: Self::Request) -> Result<Self::Response, LayerError>;
+
+    /// Called on every node at its start, with the state that recovery has found.
+    ///
+    /// # Errors
+    /// An error stops the start, for example if a later version has written the trees.
+    fn recover(&mut self, _state: &ReadTxn) -> Result<(), LayerError> {
+        Ok(())
+    }
+
+    /// Called when this node begins to lead, with a state that has all commits of earlier terms. After a lost quorum,
+    /// it may be called again for the same term.
+    ///
+    /// # Errors
+    /// After an error, the layer's requests are refused until a later call succeeds.
+    fn lead(&mut self, _term: Term, _state: &ReadTxn, _now: Duration) -> Result<(), LayerError> {
+        Ok(())
+    }
+
+    /// Called when this node stops leading.
+    fn follow(&mut self) {}
+
+    /// Called when changes that the layer has staged may be lost, and after a panic. Clears every cache of the trees.
+    fn forget(&mut self) {}
+
+    /// Returns requests that the leader should run on its own, given its applied state. Called ten times a second, and
+    /// as soon as the previous ones are done. They queue like any others, so each must check that it is still due.
+    ///
+    /// # Errors
+    /// An error is logged, and the call is repeated later.
+    fn chores(&mut self, _state: &ReadTxn, _now: Duration) -> Result<Vec<Self::Request>, LayerError> {
+        Ok(Vec::new())
+    }
+
+    /// Called once on every node. The reader gets all committed changes, on a thread of its own.
+    fn reader(&mut self) -> Option<Box<dyn FeedReader>> {
+        None
+    }
+}
+
+/// Why a layer did not complete a request.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LayerError {
+    /// The caller gets exactly this error.
+    #[error(transparent)]
+    Refused(#[from] TxnError),
+    /// A tree could not be read or written.
+    #[error(transparent)]
+    Storage(#[from] BatchError),
+    /// See [`LayerTxn::may_take_long`].
+    #[error("the request needs a thread of its own")]
+    TakesLong,
+}
+
+impl LayerError {
+    /// A final refusal with the reason [`reason::LAYER_REFUSED`].
+    pub fn refused(message: impl Into<String>) -> Self {
+        TxnError::invalid(reason::LAYER_REFUSED, message).into()
+    }
+
+    /// An entry of `tree` is not what the layer writes.
+    pub fn unreadable(tree: &str, what: impl std::fmt::Display) -> Self {
+        let text = format!("the tree {tree} cannot be read: {what}; was it written by a later version?");
+        TxnError::not_committed(reason::STORAGE, text).into()
+    }
+}
+
+impl From<ReadError> for LayerError {
+    fn from(error: ReadError) -> Self {
+        Self::Storage(error.into())
+    }
+}
+
+impl From<LayerError> for TxnError {
+    fn from(error: LayerError) -> Self {
+        match error {
+            LayerError::Refused(error) => error,
+            LayerError::Storage(BatchError::Read(ReadError::Expired)) => {
+                Self::not_committed(reason::READER_EXPIRED, error.to_string())
+            }
+            LayerError::Storage(_) | LayerError::TakesLong => Self::not_committed(reason::STORAGE, error.to_string()),
+        }
+    }
+}
+
+/// The layers of a node, beside sessions and leases, which every node has.
+#[derive(Default)]
+pub struct Layers(pub(crate) Vec<Box<Slot>>);
+
+/// The names of the system's own trees.
+const RESERVED: [&str; 9] =
+    ["sessions", "leases", "previous", "auth", "backup", "backup-care", "clock", "links", "timelines"];
+
+impl Layers {
+    /// Adds a layer.
+    ///
+    /// # Panics
+    /// Panics if its name is taken, is empty, or contains a dot.
+    #[must_use]
+    pub fn with<L: Layer>(mut self, layer: L) -> Self {
+        let is_taken = RESERVED.contains(&L::NAME) || self.0.iter().any(|slot| slot.name == L::NAME);
+        assert!(!is_taken && !L::NAME.is_empty() && !L::NAME.contains('.'), "{:?} cannot name a layer", L::NAME);
+        self.0.push(Box::new(Slot::new(layer)));
+        self
+    }
+}
+
+/// A layer's answer, with the transaction that it belongs to.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Called<R> {
+    /// What the layer returned.
+    pub response: R,
+    /// 0 if the request changed nothing.
+    pub txn_id: u64,
+}

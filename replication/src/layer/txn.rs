@@ -1,0 +1,124 @@
+//! What a layer may do inside a transaction.
+
+use std::ops::{Bound, Deref};
+use std::time::Duration;
+
+use calamus_disk::ids::TxnId;
+use calamus_engine::txn::Batch;
+
+use super::LayerError;
+use crate::error::{TxnError, reason};
+
+/// What the merger knows about a batch, and what it learns from the layers in the open transaction.
+#[derive(Default)]
+pub(crate) struct Setting {
+    pub(crate) now: Duration,
+    pub(crate) wall_micros: u64,
+    /// The batch shares its thread with other tasks.
+    pub(crate) is_short: bool,
+    pub(crate) frees_space: bool,
+}
+
+/// An open transaction. It reads every tree, as a [`Batch`]. It writes the layer's own trees and those of clients, but
+/// no other system tree.
+///
+/// # Errors
+/// The writing methods fail if the tree is another's, or as those of [`Batch`] do.
+pub struct LayerTxn<'a> {
+    batch: &'a mut Batch,
+    layer: &'static str,
+    setting: &'a mut Setting,
+    has_written: &'a mut bool,
+}
+
+impl<'a> LayerTxn<'a> {
+    pub(crate) fn new(
+        batch: &'a mut Batch,
+        layer: &'static str,
+        setting: &'a mut Setting,
+        has_written: &'a mut bool,
+    ) -> Self {
+        Self { batch, layer, setting, has_written }
+    }
+
+    /// The id that this transaction gets if it changes something.
+    #[must_use]
+    pub fn id(&self) -> TxnId {
+        TxnId(self.batch.builds_on().0 + self.batch.txns() + 1)
+    }
+
+    /// The node's monotonic clock, read after the request had arrived.
+    #[must_use]
+    pub fn now(&self) -> Duration {
+        self.setting.now
+    }
+
+    /// The wall time, in microseconds since 1970. It may jump.
+    #[must_use]
+    pub fn wall_micros(&self) -> u64 {
+        self.setting.wall_micros
+    }
+
+    /// Call this before work on more than a few dozen keys, which would delay the node's heartbeats.
+    ///
+    /// # Errors
+    /// Fails if the transaction has no thread of its own. Return the error, and the request runs again on one.
+    pub fn may_take_long(&self) -> Result<(), LayerError> {
+        if self.setting.is_short { Err(LayerError::TakesLong) } else { Ok(()) }
+    }
+
+    /// Declares that the request releases space, now or later. A disk that accepts only deletes then accepts it.
+    pub fn frees_space(&mut self) {
+        self.setting.frees_space = true;
+    }
+
+    /// Writes a value. Creates the tree if it is missing.
+    pub fn put(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<(), LayerError> {
+        let batch = self.write(tree)?;
+        batch.create_tree(tree)?;
+        batch.put(tree, key, value)?;
+        Ok(())
+    }
+
+    /// Deletes a key, and returns whether it existed.
+    pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
+        let batch = self.write(tree)?;
+        Ok(batch.tree_exists(tree)? && batch.delete(tree, key)?.is_some())
+    }
+
+    /// Deletes the keys in a range, and returns their number.
+    pub fn delete_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, LayerError> {
+        let batch = self.write(tree)?;
+        Ok(if batch.tree_exists(tree)? { batch.delete_range(tree, start, end)? } else { 0 })
+    }
+
+    /// Drops a tree, and returns whether it existed.
+    pub fn drop_tree(&mut self, tree: &str) -> Result<bool, LayerError> {
+        Ok(self.write(tree)?.drop_tree(tree)?)
+    }
+
+    /// The batch, for a write to `tree`.
+    pub(crate) fn write(&mut self, tree: &str) -> Result<&mut Batch, LayerError> {
+        let is_own =
+            |name: &str| name.strip_prefix(self.layer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        if !tree.strip_prefix('$').is_none_or(is_own) {
+            let text = format!("the layer {} may not write the tree {tree}; nothing was changed", self.layer);
+            return Err(TxnError::invalid(reason::SYSTEM_TREE, text).into());
+        }
+        *self.has_written = true;
+        Ok(self.batch)
+    }
+}
+
+impl Deref for LayerTxn<'_> {
+    type Target = Batch;
+
+    fn deref(&self) -> &Batch {
+        self.batch
+    }
+}
+
+pub(crate) fn no_such_layer(name: &str) -> LayerError {
+    let text = format!("the leader has no layer named {name:?}; start every node with it; nothing was changed");
+    TxnError::invalid(reason::BAD_OPERATION, text).into()
+}

@@ -1,0 +1,208 @@
+//! The merger's layers: routes their requests, and tells them what happens to the staged state.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use calamus_disk::ids::{Term, TxnId};
+use calamus_engine::ReadTxn;
+use calamus_engine::txn::Batch;
+use calamus_proto::v1::{LayerOperation, PutLeased, SessionOperation, SessionResult, TxnResponse};
+use tokio::sync::oneshot;
+
+use super::leases::Leases;
+use super::sessions::Sessions;
+use crate::error::{Outcome, TxnError, reason};
+use crate::layer::erased::{Setting, Slot, no_such_layer};
+use crate::layer::{Layer, LayerError, Layers};
+
+pub(crate) struct Hosted {
+    sessions: Slot<Sessions>,
+    leases: Slot<Leases>,
+    others: Layers,
+    /// The layers' caches are valid only for a batch that builds on this transaction.
+    builds_on: Option<TxnId>,
+    setting: Setting,
+    /// Whether a layer has run in the open transaction.
+    is_involved: bool,
+    /// Whether a layer has asked for a thread of its own.
+    takes_long: bool,
+}
+
+impl Hosted {
+    pub(crate) fn new(sessions: Sessions, others: Layers) -> Self {
+        let (sessions, leases, setting) = (Slot::new(sessions), Slot::new(Leases::default()), Setting::default());
+        Self { sessions, leases, others, builds_on: None, setting, is_involved: false, takes_long: false }
+    }
+
+    /// Sessions also decide about the transactions of clients, which no other layer does.
+    pub(crate) fn sessions(&mut self) -> &mut Sessions {
+        &mut self.sessions.layer
+    }
+
+    fn all(&mut self) -> impl Iterator<Item = &mut Slot> {
+        let own: [&mut Slot; 2] = [&mut self.sessions, &mut self.leases];
+        own.into_iter().chain(self.others.0.iter_mut().map(|slot| &mut **slot))
+    }
+
+    pub(crate) fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) {
+        for slot in self.all() {
+            slot.must_lead = Some(term);
+            if let Err(error) = try_to_lead(slot, state, now) {
+                report(slot, &error);
+            }
+        }
+    }
+
+    pub(crate) fn follow(&mut self) {
+        for slot in self.all() {
+            slot.chores.clear();
+            let _ = slot.guarded(|layer| {
+                layer.follow();
+                Ok(())
+            });
+        }
+    }
+
+    /// Clears the caches of the staged state, after a staged or open batch was dropped.
+    pub(crate) fn forget(&mut self) {
+        self.all().for_each(Slot::forget);
+        self.builds_on = None;
+    }
+
+    /// Clears the caches unless `batch` builds on the previous batch. An entry with an unknown outcome may have been
+    /// applied in between.
+    ///
+    /// Comparing txn ids is enough, because the merger begins no batch while another entry could still be applied
+    /// under the txn id of a batch in flight (rule 3 of the merger).
+    pub(crate) fn begin_batch(&mut self, batch: &Batch) {
+        if self.builds_on != Some(batch.builds_on()) {
+            self.forget();
+            self.builds_on = Some(batch.builds_on());
+        }
+    }
+
+    /// Sets what the layers learn about the open batch.
+    pub(crate) fn describe_batch(&mut self, now: Duration, wall_micros: u64, is_short: bool) {
+        self.setting = Setting { now, wall_micros, is_short, frees_space: false };
+    }
+
+    /// Records the last transaction of the batch that is being staged.
+    pub(crate) fn staged(&mut self, last: TxnId) {
+        self.builds_on = Some(last);
+    }
+
+    pub(crate) fn run(&mut self, batch: &mut Batch, operation: &LayerOperation) -> Result<Bytes, LayerError> {
+        let mut setting = std::mem::take(&mut self.setting);
+        let result = match self.all().find(|slot| slot.name == operation.layer) {
+            Some(slot) => slot.in_txn(batch, &mut setting, |layer, txn| layer.run(txn, operation.request.clone())),
+            None => Err(no_such_layer(&operation.layer)),
+        };
+        self.setting = setting;
+        self.ran(result)
+    }
+
+    /// Sessions are older than layers, and nodes still forward their requests in a form of their own.
+    pub(crate) fn run_session(
+        &mut self,
+        batch: &mut Batch,
+        operation: &SessionOperation,
+    ) -> Result<SessionResult, LayerError> {
+        let result = self.sessions.in_txn(batch, &mut self.setting, |sessions, txn| sessions.run(txn, *operation));
+        self.ran(result)
+    }
+
+    /// Binds the key that the open transaction has just put to its lease.
+    pub(crate) fn bind(&mut self, batch: &mut Batch, put: &PutLeased) -> Result<(), LayerError> {
+        let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| super::leases::bind(txn, put));
+        self.ran(result)
+    }
+
+    fn ran<T>(&mut self, result: Result<T, LayerError>) -> Result<T, LayerError> {
+        self.is_involved = true;
+        self.takes_long = matches!(result, Err(LayerError::TakesLong));
+        result
+    }
+
+    /// Whether the open transaction failed only because it needs a thread of its own.
+    pub(crate) fn takes_long(&self) -> bool {
+        self.takes_long
+    }
+
+    /// Whether the open transaction counts as a delete on a short disk.
+    pub(crate) fn frees_space(&self) -> bool {
+        self.setting.frees_space
+    }
+
+    /// Must follow every transaction. Does nothing if it is called again.
+    pub(crate) fn end_txn(&mut self, is_kept: bool) {
+        if !std::mem::take(&mut self.is_involved) {
+            return;
+        }
+        (self.takes_long, self.setting.frees_space) = (false, false);
+        for slot in self.all() {
+            if std::mem::take(&mut slot.has_written) && !is_kept {
+                slot.forget();
+            }
+        }
+    }
+
+    /// Collects the answers to chores. Returns whether a layer has finished its own with a change, and may have more.
+    pub(crate) fn poll_chores(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut finished = false;
+        for slot in self.all() {
+            while let Some(Poll::Ready(answer)) = slot.chores.last_mut().map(|chore| Pin::new(chore).poll(cx)) {
+                slot.chores.pop();
+                match answer {
+                    Ok(Ok(done)) => {
+                        slot.is_failing = false;
+                        finished |= done.txn_id > 0 && slot.chores.is_empty();
+                    }
+                    Ok(Err(error)) if error.reason == reason::STORAGE || is_final(&error) => {
+                        report(slot, &error.into());
+                    }
+                    // Leadership has changed, or the node stops.
+                    _ => {}
+                }
+            }
+        }
+        finished
+    }
+
+    /// Asks the idle layers for chores, and passes each to `submit`.
+    pub(crate) fn start_chores(
+        &mut self,
+        state: &ReadTxn,
+        now: Duration,
+        mut submit: impl FnMut(LayerOperation) -> oneshot::Receiver<Result<TxnResponse, TxnError>>,
+    ) {
+        for slot in self.all().filter(|slot| slot.chores.is_empty()) {
+            match try_to_lead(slot, state, now).and_then(|()| slot.guarded(|layer| layer.chores(state, now))) {
+                Ok(requests) => {
+                    let operation = |request| LayerOperation { layer: slot.name.to_owned(), request };
+                    slot.chores = requests.into_iter().map(operation).map(&mut submit).collect();
+                }
+                Err(error) => report(slot, &error),
+            }
+        }
+    }
+}
+
+fn is_final(error: &TxnError) -> bool {
+    error.outcome == Outcome::NotCommitted && !error.retryable
+}
+
+fn try_to_lead(slot: &mut Slot, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+    if let Some(term) = slot.must_lead {
+        slot.guarded(|layer| layer.lead(term, state, now))?;
+        slot.must_lead = None;
+    }
+    Ok(())
+}
+
+fn report(slot: &mut Slot, error: &LayerError) {
+    if !std::mem::replace(&mut slot.is_failing, true) {
+        tracing::warn!(layer = slot.name, %error, "a layer cannot do its own work on the leader; it tries again");
+    }
+}

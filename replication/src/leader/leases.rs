@@ -1,0 +1,271 @@
+//! Leases: keys that last only while their client renews them. [`LeaseClock`] decides when one ends.
+//!
+//! | tree | key | value |
+//! | --- | --- | --- |
+//! | `$leases` | id, big endian | [`Stored`] |
+//! | `$leases.keys` | id, and 16 bytes of a hash of tree and key | [`Bound`] |
+//!
+//! A binding names the version that it was made for. A later write changes the version, and so releases the key. That is
+//! why ordinary puts need not know about leases.
+//!
+//! A lease ends in one transaction. Only if its deletes exceed the size of one does it end in several, and it accepts no
+//! renewal from the first of them on.
+
+use std::ops::Bound::Included;
+use std::time::Duration;
+
+use bytes::Bytes;
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
+use calamus_engine::tree::btree::Entry;
+use calamus_proto::v1::{LeaseState, LeasedKey, PutLeased, RevokeLeaseResponse};
+use prost::{Message, Oneof};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+
+use crate::error::{TxnError, reason};
+use crate::layer::{Layer, LayerError, LayerTxn, LeaseClock};
+
+pub(crate) const TREE: &str = "$leases";
+const KEYS: &str = "$leases.keys";
+
+const TTL_MILLIS: std::ops::RangeInclusive<u64> = 1_000..=30 * 86_400_000;
+const MAX_LEASES: u64 = 100_000;
+/// So many deletes fit one transaction, even if each changes a page of its own.
+const MAX_KEYS: u64 = 1_000;
+/// The end of a lease stops when it has added this much to its record, which leaves space for one more delete.
+const END_BYTES: usize = 14 << 20;
+
+#[derive(Clone, Copy, Message)]
+pub(crate) struct Stored {
+    /// 0 once the lease has begun to end.
+    #[prost(uint64, tag = "1")]
+    ttl_millis: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) owner: u64,
+}
+
+#[derive(Message)]
+struct Bound {
+    #[prost(string, tag = "1")]
+    tree: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
+    #[prost(uint64, tag = "3")]
+    version: u64,
+}
+
+#[derive(Message)]
+pub(crate) struct Request {
+    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5")]
+    pub(crate) kind: Option<Kind>,
+}
+
+#[derive(Oneof)]
+pub(crate) enum Kind {
+    #[prost(message, tag = "1")]
+    Grant(Stored),
+    #[prost(uint64, tag = "2")]
+    Renew(u64),
+    #[prost(uint64, tag = "3")]
+    Describe(u64),
+    #[prost(uint64, tag = "4")]
+    Revoke(u64),
+    #[prost(uint64, tag = "5")]
+    Expire(u64),
+}
+
+#[derive(Message)]
+pub(crate) struct Response {
+    #[prost(message, required, tag = "1")]
+    pub(crate) state: LeaseState,
+    #[prost(message, required, tag = "2")]
+    pub(crate) revoked: RevokeLeaseResponse,
+}
+
+impl Stored {
+    pub(crate) fn new(ttl_millis: u64, owner: u64) -> Self {
+        Self { ttl_millis, owner }
+    }
+
+    pub(crate) fn read(entry: Option<Entry<'_>>) -> Result<Option<Self>, LayerError> {
+        let Some(entry) = entry else { return Ok(None) };
+        Self::decode(&entry.value.to_vec()?[..]).map(Some).map_err(|error| LayerError::unreadable(TREE, error))
+    }
+
+    fn ttl(self) -> Duration {
+        Duration::from_millis(self.ttl_millis)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Leases {
+    clock: LeaseClock,
+}
+
+impl Layer for Leases {
+    const NAME: &str = "leases";
+    type Request = Request;
+    type Response = Response;
+
+    fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<Response, LayerError> {
+        let (now, mut response) = (txn.now(), Response::default());
+        match request.kind.ok_or_else(|| LayerError::refused("the leader does not know this request for leases"))? {
+            Kind::Grant(lease) => response.state = self.grant(txn, lease)?,
+            Kind::Renew(id) => {
+                let lease = living(txn, id)?;
+                self.clock.renew(now, id);
+                response.state = self.state(now, id, lease);
+            }
+            Kind::Describe(id) => {
+                response.state = self.state(now, id, living(txn, id)?);
+                let held = bindings(txn, id)?.into_iter().filter(|binding| binding.holds);
+                response.state.keys =
+                    held.map(|Binding { bound, .. }| LeasedKey { tree: bound.tree, key: bound.key }).collect();
+                response.state.keys.sort_by(|a, b| (&a.tree, &a.key).cmp(&(&b.tree, &b.key)));
+            }
+            Kind::Revoke(id) => response.revoked = self.end(txn, id)?,
+            Kind::Expire(id) => {
+                if stored(txn, id)?.is_some_and(|lease| self.clock.has_expired(now, id, lease.ttl())) {
+                    self.end(txn, id)?;
+                }
+            }
+        }
+        Ok(response)
+    }
+
+    fn lead(&mut self, _: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+        let mut ids = Vec::new();
+        if let Some(mut cursor) = state.cursor(TREE)? {
+            let mut found = cursor.first()?;
+            while found {
+                ids.push(u64::from_be_bytes(
+                    cursor.key().try_into().map_err(|error| LayerError::unreadable(TREE, error))?,
+                ));
+                found = cursor.next()?;
+            }
+        }
+        self.clock.restart(now, ids);
+        Ok(())
+    }
+
+    fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
+        let ttl_of = |id: u64| Ok(Stored::read(state.get(TREE, &id.to_be_bytes())?)?.map(Stored::ttl));
+        let due = self.clock.due(now, state.txn_id(), ttl_of)?;
+        Ok(due.into_iter().map(|id| Request { kind: Some(Kind::Expire(id)) }).collect())
+    }
+}
+
+impl Leases {
+    fn grant(&mut self, txn: &mut LayerTxn<'_>, lease: Stored) -> Result<LeaseState, LayerError> {
+        if !TTL_MILLIS.contains(&lease.ttl_millis) {
+            let text = format!("a lease cannot live {} ms; give 1 s to 30 days", lease.ttl_millis);
+            return Err(TxnError::invalid(reason::BAD_OPERATION, text).into());
+        }
+        if txn.tree_info(TREE)?.is_some_and(|tree| tree.entries >= MAX_LEASES) {
+            let text =
+                format!("there are {MAX_LEASES} leases, which is the limit; revoke some, or share one among keys");
+            return Err(TxnError::invalid(reason::TOO_MANY_LEASES, text).into());
+        }
+        // A counter would repeat its numbers after a restore, and a former holder would renew another's lease.
+        let id = loop {
+            let id = rand::random_range(1..1_u64 << 63);
+            if stored(txn, id)?.is_none() {
+                break id;
+            }
+        };
+        txn.put(TREE, &id.to_be_bytes(), &lease.encode_to_vec())?;
+        self.clock.grant(txn.now(), id, txn.id());
+        Ok(self.state(txn.now(), id, lease))
+    }
+
+    fn state(&mut self, now: Duration, id: u64, lease: Stored) -> LeaseState {
+        let remaining_ms = self.clock.remaining(now, id, lease.ttl()).as_millis() as u64;
+        LeaseState { lease_id: id, ttl_ms: lease.ttl_millis, remaining_ms, keys: Vec::new() }
+    }
+
+    fn end(&mut self, txn: &mut LayerTxn<'_>, id: u64) -> Result<RevokeLeaseResponse, LayerError> {
+        let Some(lease) = stored(txn, id)? else { return Ok(RevokeLeaseResponse::default()) };
+        let (full, mut deleted_keys) = (txn.record_bytes_bound() + END_BYTES, 0);
+        txn.frees_space();
+        self.clock.end(id, txn.id());
+        for Binding { place, bound, holds } in bindings(txn, id)? {
+            if deleted_keys > 0 && txn.record_bytes_bound() > full {
+                txn.put(TREE, &id.to_be_bytes(), &Stored { ttl_millis: 0, ..lease }.encode_to_vec())?;
+                return Ok(RevokeLeaseResponse { revoked: true, deleted_keys });
+            }
+            deleted_keys += u64::from(holds && txn.delete(&bound.tree, &bound.key)?);
+            txn.delete(KEYS, &place)?;
+        }
+        txn.delete(TREE, &id.to_be_bytes())?;
+        Ok(RevokeLeaseResponse { revoked: true, deleted_keys })
+    }
+}
+
+/// Binds the key that the transaction has just put.
+pub(crate) fn bind(txn: &mut LayerTxn<'_>, PutLeased { put, lease_id: id }: &PutLeased) -> Result<(), LayerError> {
+    let put = put.as_ref().expect("validated");
+    living(txn, *id)?;
+    let place = place(*id, xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes())));
+    if txn.get(KEYS, &place)?.is_none() && count(txn, *id)? >= MAX_KEYS {
+        for released in bindings(txn, *id)?.into_iter().filter(|binding| !binding.holds) {
+            txn.delete(KEYS, &released.place)?;
+        }
+        if count(txn, *id)? >= MAX_KEYS {
+            let text =
+                format!("the lease {id} holds {MAX_KEYS} keys, which is the limit; use another; nothing was changed");
+            return Err(TxnError::invalid(reason::LEASE_FULL, text).into());
+        }
+    }
+    let bound = Bound { tree: put.tree.clone(), key: put.key.clone(), version: txn.id().0 };
+    txn.put(KEYS, &place, &bound.encode_to_vec())
+}
+
+pub(crate) fn no_such_lease(id: u64) -> TxnError {
+    let text = format!("there is no lease {id}: it has expired, or was revoked; get a new one; nothing was changed");
+    TxnError::invalid(reason::NO_SUCH_LEASE, text)
+}
+
+fn stored(txn: &LayerTxn<'_>, id: u64) -> Result<Option<Stored>, LayerError> {
+    Stored::read(txn.get(TREE, &id.to_be_bytes())?)
+}
+
+fn living(txn: &LayerTxn<'_>, id: u64) -> Result<Stored, LayerError> {
+    stored(txn, id)?.filter(|lease| lease.ttl_millis > 0).ok_or_else(|| no_such_lease(id).into())
+}
+
+fn place(id: u64, hash: u128) -> Vec<u8> {
+    [&id.to_be_bytes()[..], &hash.to_be_bytes()].concat()
+}
+
+fn count(txn: &LayerTxn<'_>, id: u64) -> Result<u64, LayerError> {
+    if !txn.tree_exists(KEYS)? {
+        return Ok(0);
+    }
+    Ok(txn.count_range(KEYS, Included(&place(id, 0)), Included(&place(id, u128::MAX)))?)
+}
+
+struct Binding {
+    place: Vec<u8>,
+    bound: Bound,
+    /// Whether the key still has the version that was bound.
+    holds: bool,
+}
+
+fn bindings(txn: &LayerTxn<'_>, id: u64) -> Result<Vec<Binding>, LayerError> {
+    let mut all = Vec::new();
+    let Some(mut cursor) = txn.cursor(KEYS)? else { return Ok(all) };
+    let mut found = cursor.seek(&id.to_be_bytes())?;
+    while found && cursor.key().starts_with(&id.to_be_bytes()) {
+        if all.len() == 16 {
+            txn.may_take_long()?;
+        }
+        let bound =
+            Bound::decode(&cursor.value().to_vec()?[..]).map_err(|error| LayerError::unreadable(KEYS, error))?;
+        // The tree may have been dropped, and created again with many values a key.
+        let is_plain = txn.tree_info(&bound.tree)?.is_some_and(|tree| tree.kind == calamus_engine::TreeKind::Plain);
+        let holds = is_plain && txn.get(&bound.tree, &bound.key)?.is_some_and(|entry| entry.version.0 == bound.version);
+        all.push(Binding { place: cursor.key().to_vec(), bound, holds });
+        found = cursor.next()?;
+    }
+    Ok(all)
+}
