@@ -1,0 +1,90 @@
+"""The exceptions, and the classification of a failed attempt."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TypeVar, cast
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from .v1.kv_pb2 import ErrorDetail
+
+
+class CalamusError(Exception):
+    """`reason` is a stable word for programs, such as "no_leader". `node` is the address that failed, if any."""
+
+    def __init__(self, message: str, reason: str = "", node: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.node = node
+
+
+class NotCommitted(CalamusError):
+    """The write changed nothing and never will. It is safe to send it again."""
+
+
+class OutcomeUnknown(CalamusError):
+    """The write may have committed, or may still commit."""
+
+
+class ReadError(CalamusError):
+    """A read or a watch failed. It changed nothing."""
+
+
+class PositionLost(ReadError):
+    """A watch cannot continue from its position. The reason is "not_held" or "other_timeline"."""
+
+
+class ConnectError(CalamusError):
+    """No node answered, or the credentials were refused."""
+
+
+E = TypeVar("E", bound=CalamusError)
+
+# The session or its stored response is gone, so no retry can tell the outcome.
+GONE = ("no_such_session", "sequence_answered")
+
+
+@dataclass
+class Failure(Exception):
+    """One failed attempt. Callers of the package never see it."""
+
+    reason: str
+    message: str
+    node: str = ""
+    retryable: bool = True
+    sent: bool = False
+    # The request may have run, or may still run.
+    unknown: bool = False
+
+    def to(self, kind: type[E], advice: str = "") -> E:
+        source = f"{self.reason}, from {self.node}" if self.node else self.reason
+        return kind(f"{self.message}{advice and '; '}{advice} [{source}]", self.reason, self.node)
+
+
+def classify(error: grpc.RpcError, node: str) -> Failure:
+    if (detail := _detail(error)) is not None:
+        # An outcome class of a later version counts as unknown.
+        unknown = detail.outcome != ErrorDetail.NOT_COMMITTED
+        mendable = detail.reason in ("other_cluster", "bad_token")
+        retryable = detail.retryable or mendable or (unknown and detail.reason not in GONE)
+        return Failure(detail.reason, detail.message, node, retryable, sent=True, unknown=unknown)
+    code, text = error.code(), error.details() or ""
+    if code == grpc.StatusCode.UNIMPLEMENTED:
+        message = f"{node} does not know this call; check that it is a Calamus node of this version"
+        return Failure("unimplemented", message, node, retryable=False)
+    # Only this text shows that grpcio had no connection to send on. If it changes, the outcome is merely unknown.
+    if code == grpc.StatusCode.UNAVAILABLE and text.startswith("failed to connect to all addresses"):
+        return Failure("unreachable", f"{node} cannot be reached: {text.partition('last error: ')[2] or text}", node)
+    reason = "timeout" if code == grpc.StatusCode.DEADLINE_EXCEEDED else "connection_lost"
+    return Failure(reason, f"{node} did not answer: {text}", node, sent=True, unknown=True)
+
+
+def _detail(error: grpc.RpcError) -> ErrorDetail | None:
+    for key, value in cast(Iterable[tuple[str, str | bytes]], error.trailing_metadata() or ()):
+        if key == "calamus-error-bin" and isinstance(value, bytes):
+            try:
+                return ErrorDetail.FromString(value)
+            except DecodeError:
+                return None
+    return None

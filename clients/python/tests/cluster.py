@@ -1,0 +1,102 @@
+"""Three real nodes on loopback, run by `calamus dev`."""
+
+import filecmp
+import json
+import os
+import select
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+
+class Cluster:
+    def __init__(self, folder: Path, tls: bool) -> None:
+        self.folder, self.certs = folder, folder / "certs"
+        self.binary = os.environ["CALAMUS_BINARY"]
+        self._env = {name: value for name, value in os.environ.items() if not name.startswith("CALAMUS_")}
+        self._env |= {"CALAMUS_RESERVE_MIB": "0", "CALAMUS_SLOW_MS": "0"}
+        self._credentials = ["--certs", str(self.certs / "admin")] if tls else []
+        self._children: list[subprocess.Popen[bytes]] = []
+        self._flags = ["--tls"] if tls else []
+        self.addresses: dict[str, str] = {}
+        self._pids: dict[str, int] = {}
+
+    @property
+    def endpoints(self) -> str:
+        return ",".join(self.addresses.values())
+
+    def start(self) -> None:
+        dev = self._spawn("dev", "--dir", str(self.folder), "--first-port", "0", "--json", *self._flags)
+        assert dev.stdout
+        for line in dev.stdout:
+            if (event := json.loads(line))["event"] == "started":
+                self.addresses = {node["name"]: node["address"] for node in event["nodes"]}
+                self._pids = {node["name"]: node["process_id"] for node in event["nodes"]}
+                return
+        raise AssertionError("calamus dev ended before its nodes were ready")
+
+    def cli(self, *arguments: str, **variables: str) -> str:
+        command = [self.binary, *arguments, "--endpoints", self.endpoints, *self._credentials]
+        return subprocess.check_output(command, env=self._env | variables, text=True, timeout=90)
+
+    def leader(self) -> str:
+        self.cli("cluster", "wait", "--leader")
+        status: dict[str, Any] = json.loads(self.cli("cluster", "status", "--json"))
+        return str(status["leader"])
+
+    def name_of(self, address: str | None) -> str:
+        return next(name for name, its in self.addresses.items() if its == address)
+
+    @contextmanager
+    def without(self, name: str, how: signal.Signals = signal.SIGKILL) -> Iterator[None]:
+        """Kills or stops a node, and brings it back afterwards."""
+        pid = self._pids[name]
+        handle = os.pidfd_open(pid)
+        try:
+            signal.pidfd_send_signal(handle, how)
+            if how == signal.SIGKILL:
+                assert select.select([handle], [], [], 60)[0], f"{name} did not die"
+            yield
+        finally:
+            os.close(handle)
+            if how == signal.SIGSTOP:
+                os.kill(pid, signal.SIGCONT)
+            else:
+                certs = ["--certs", str(self.certs / name)] if self._credentials else []
+                self._pids[name] = self._spawn("serve", "--dir", str(self.folder / name), "--log", "error", *certs).pid
+            self.cli("cluster", "wait", "--ready", "--leader", "--caught-up", name)
+
+    def stop_and_compare(self) -> None:
+        dev = self._children[0]
+        dev.send_signal(signal.SIGINT)
+        said, _ = dev.communicate(timeout=90)
+        assert dev.returncode == 0, said
+        first, *others = (next((self.folder / name).glob("g*/data")) for name in self.addresses)
+        assert [filecmp.cmp(first, other, shallow=False) for other in others] == [True, True], "the replicas differ"
+
+    def end(self) -> None:
+        for child in self._children:
+            child.kill()
+            child.wait()
+            assert child.stdout
+            child.stdout.close()
+
+    def _spawn(self, *arguments: str) -> "subprocess.Popen[bytes]":
+        # With this variable, the child dies with the tests even if they are killed.
+        env = self._env | {"CALAMUS_PARENT": str(os.getpid())}
+        self._children.append(subprocess.Popen([self.binary, *arguments], env=env, stdout=subprocess.PIPE))
+        return self._children[-1]
+
+
+@contextmanager
+def running(folder: Path, tls: bool = False) -> Iterator[Cluster]:
+    cluster = Cluster(folder, tls)
+    try:
+        cluster.start()
+        yield cluster
+        cluster.stop_and_compare()
+    finally:
+        cluster.end()

@@ -1,0 +1,91 @@
+"""A gRPC proxy in front of a real node. It poses as the only member, and lets a test lose or change messages."""
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NoReturn, TypeAlias
+
+import grpc
+
+from calamus_client.v1.cluster_pb2 import StatusResponse
+from calamus_client.v1.kv_pb2 import ErrorDetail
+from calamus_client.v1.watch_pb2 import WatchResponse
+
+# Gets a function that passes the request to the node, and returns the answer for the client.
+Step: TypeAlias = Callable[[Callable[[], bytes]], bytes]
+Edit: TypeAlias = Callable[[Iterator[WatchResponse]], Iterator[WatchResponse]]
+LIMITS = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
+
+
+class Refusal(Exception):
+    def __init__(self, detail: bytes | None = None) -> None:
+        self.detail = detail
+
+
+def lose_answer(forward: Callable[[], bytes]) -> NoReturn:
+    forward()
+    raise Refusal
+
+
+def lose_request(_: Callable[[], bytes]) -> NoReturn:
+    raise Refusal
+
+
+def refuse(detail: ErrorDetail | bytes) -> Step:
+    def step(_: Callable[[], bytes]) -> NoReturn:
+        raise Refusal(detail if isinstance(detail, bytes) else detail.SerializeToString())
+
+    return step
+
+
+class Relay(grpc.GenericRpcHandler):
+    def __init__(self, node: str) -> None:
+        # What happens to the next transactions, and to the next watches. Later ones pass unchanged.
+        self.txns: list[Step] = []
+        self.watches: list[Edit] = []
+        self.calls: list[str] = []
+        self._node: Any = grpc.insecure_channel(node, LIMITS)
+        self._threads = ThreadPoolExecutor(8)
+        self._server = grpc.server(self._threads, [self], options=LIMITS)
+        self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        self._server.start()
+
+    def close(self) -> None:
+        self._server.stop(None).wait()
+        self._node.close()
+        self._threads.shutdown()
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
+        path = handler_call_details.method
+        name = path.rpartition("/")[2]
+        self.calls.append(name)
+
+        def unary(request: bytes, context: grpc.ServicerContext) -> bytes:
+            def forward() -> bytes:
+                answer: bytes = self._node.unary_unary(path)(request, timeout=30)
+                return answer
+
+            try:
+                answer = self.txns.pop(0)(forward) if name == "Txn" and self.txns else forward()
+            except Refusal as refusal:
+                if refusal.detail is not None:
+                    context.set_trailing_metadata((("calamus-error-bin", refusal.detail),))
+                context.abort(grpc.StatusCode.UNAVAILABLE, "the relay lost it")
+            except grpc.RpcError as error:
+                context.set_trailing_metadata(error.trailing_metadata())  # type: ignore[arg-type]
+                context.abort(error.code(), error.details() or "")
+            if name != "Status":
+                return answer
+            status = StatusResponse.FromString(answer)
+            status.node.leader_address = self.address
+            del status.members[:]
+            return status.SerializeToString()
+
+        def watch(request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
+            call = self._node.unary_stream(path, None, WatchResponse.FromString)(request)
+            context.add_callback(call.cancel)
+            for message in self.watches.pop(0)(call) if self.watches else call:
+                yield message.SerializeToString()
+
+        if name == "Watch":
+            return grpc.unary_stream_rpc_method_handler(watch)
+        return grpc.unary_unary_rpc_method_handler(unary)

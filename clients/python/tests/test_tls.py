@@ -1,0 +1,67 @@
+"""TLS, certificates and passwords."""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, running
+
+from calamus_client import Client, ConnectError, NotCommitted, op
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(tmp_path_factory.mktemp("secure"), tls=True) as cluster:
+        yield cluster
+
+
+def password(secure: Cluster) -> str:
+    return (secure.certs / "ann.password").read_text().strip()
+
+
+def test_a_certificate_signs_in(secure: Cluster, tree: str) -> None:
+    with Client(secure.endpoints, certs=secure.certs / "admin") as db:
+        db.put(tree, "k", "v")
+        assert [entry.value for entry in db.scan(tree)] == [b"v"]
+
+
+def test_a_password_gives_the_users_rights_through_a_failover(secure: Cluster) -> None:
+    leader = secure.leader()
+    with Client(secure.addresses[leader], certs=secure.certs, user="ann", password=password(secure)) as db:
+        with pytest.raises(NotCommitted, match="permission_denied"):
+            db.put("accounts", "k", "v")
+        with db.watch("greetings") as watch, db.session() as session, secure.without(leader):
+            session.txn(op.put("greetings", "hello", "world"))
+            assert next(watch).changes[-1].value == b"world"
+
+
+def test_a_rejected_token_is_replaced(secure: Cluster) -> None:
+    with Client(secure.endpoints, certs=secure.certs, user="ann", password=password(secure)) as db:
+        # Setting a password ends the user's tokens, even if it is the same.
+        secure.cli("user", "change", "ann", "--set-password", CALAMUS_NEW_PASSWORD=password(secure))
+        assert db.put("greetings", "k", "v").position
+
+
+def test_refusals_name_their_reason(secure: Cluster, tmp_path: Path) -> None:
+    with pytest.raises(ConnectError, match="tls_required"):
+        Client(secure.endpoints)
+    with pytest.raises(ConnectError, match="not_signed_in"):
+        Client(secure.endpoints, certs=secure.certs)
+    with pytest.raises(ConnectError, match="bad_credentials") as refused:
+        Client(secure.endpoints, certs=secure.certs, user="ann", password="open sesame")
+    assert "sesame" not in str(refused.value)
+    with pytest.raises(ConnectError, match="cannot read .*ca.crt"):
+        Client(secure.endpoints, certs=tmp_path)
+    (tmp_path / "ca.crt").touch()
+    with pytest.raises(ConnectError, match="not a PEM file"):
+        Client(secure.endpoints, certs=tmp_path)
+
+
+def test_a_node_of_another_authority_is_not_trusted(secure: Cluster, tmp_path: Path) -> None:
+    subprocess.run([secure.binary, "pki", "init", tmp_path / "other"], check=True, capture_output=True)
+    certs = shutil.copytree(secure.certs / "admin", tmp_path / "mixed")
+    shutil.copy(tmp_path / "other" / "ca.crt", certs)
+    with pytest.raises(ConnectError, match="CERTIFICATE_VERIFY_FAILED"):
+        Client(secure.endpoints, certs=certs, timeout=2)
