@@ -7,6 +7,7 @@
 //! reload      what SIGHUP changes
 //!
 //! web/        HTTP beside gRPC: probes, metrics, the console
+//! etcd/       hosts `calamus_etcd`: its flags, its users and roles, its port
 //! services/   the gRPC services on top of `calamus_replication::Node`, and how to add a call
 //! monitor/    metrics, live rates and long calls
 //! access/     who calls, what they may do, and the audit log
@@ -30,6 +31,7 @@ pub mod cli;
 mod compat;
 pub mod config;
 pub mod dev;
+mod etcd;
 pub mod failure;
 mod monitor;
 pub mod peer;

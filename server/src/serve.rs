@@ -26,7 +26,7 @@ use calamus_proto::v1::{Aim, TransferRequest};
 use calamus_replication::leader::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
 use calamus_tls::Dialer;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -43,9 +43,8 @@ use crate::monitor::Monitor;
 use crate::peer::{self, address, clock};
 use crate::process::signals::ShutdownSignals;
 use crate::process::{log, output, parent, restart};
-use crate::reload;
 use crate::seeding::SeedPreference;
-use crate::services::admission::Admission;
+use crate::services::admission::{Admission, Port};
 use crate::services::connections::{self, Connections};
 use crate::services::handshake::{self, Handshakes};
 use crate::services::limits::Limits;
@@ -54,6 +53,7 @@ use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
 use crate::startup::{self, Opened, cluster_file, join, small_file};
 use crate::web::{Front, listener};
+use crate::{etcd, reload};
 
 /// The file in the node's directory that holds the process id while the node runs.
 pub const PID_FILE: &str = "pid";
@@ -124,6 +124,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let audit = Audit::open(&config.security, tls.is_some())?;
     let disk = faults::from_environment(gate)?;
     let probes = listener::start(config.monitoring.metrics_listen.as_ref()).await?;
+    let etcd_socket = etcd::listen(config)?;
     let opened = tokio::select! {
         opened = Box::pin(startup::open_with(config, disk)) => opened?,
         _ = signals.next() => return Ok(()),
@@ -151,12 +152,15 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let counted = connections.clone();
     let monitor = Monitor::new(&node, &access, targets.clone(), runs.clone(), move || counted.count());
     reload::apply_at_start(&monitor, config);
-    let (routes, health) = services::routes_with(&monitor, wishes)
+    let (routes, health) = services::routes_with(&monitor, wishes.clone())
         .await
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
+    let routes = etcd::add_services(routes, &monitor, wishes, config, etcd_socket.as_ref());
     probes.get_or_init(|| monitor.clone());
-    let (stop, stopped) = oneshot::channel();
-    let server = start_server(listening.socket, &connections, &monitor, routes, config, stopped)?;
+    let (stop, limits) = (watch::Sender::new(()), Limits::new(config.security.limits));
+    let ports = [(listening.socket, Port::Own)].into_iter().chain(etcd_socket.map(|socket| (socket, Port::Etcd)));
+    let start = |port| start_server(port, (&connections, &limits), &monitor, routes.clone(), config, stop.subscribe());
+    let servers = ports.map(start).collect::<Result<Vec<_>, _>>()?;
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
 
@@ -170,6 +174,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         never = Box::pin(schedule::keep_current(&node, &config.dir, targets.clone(), &runs)) => match never {},
         never = reload::on_signal(&reloads, config, &monitor, set_targets) => match never {},
         never = monitor.keep_current() => match never {},
+        never = etcd::run(&monitor) => match never {},
         never = lead_only_while_reachable(&node, &connections) => match never {},
         never = hold::keep(holds, node.engine(), targets.clone(), hold_bytes) => match never {},
         never = clock::follow_majority(&node) => match never {},
@@ -187,8 +192,8 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         let _ = node.shutdown(false).await;
         let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
     }
-    let _ = stop.send(());
-    let _ = tokio::time::timeout(DRAIN, server).await;
+    drop(stop);
+    let _ = tokio::time::timeout(DRAIN, futures::future::join_all(servers)).await;
     access.audit().flush();
     result
 }
@@ -203,7 +208,7 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
         merger: MergerOptions { clock: WallClock(Arc::new(clock::now_micros)), ..MergerOptions::default() },
         ..ReplicationConfig::default()
     };
-    Node::start(engine, replication).await.map_err(|error| {
+    Node::start_with_layers(engine, replication, etcd::layers(config)).await.map_err(|error| {
         let next = match error {
             NodeError::RolledBack(_) => {
                 "this directory must never be used again: remove it, and start the node with its --name and --join; \
@@ -228,20 +233,20 @@ async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> In
     }
 }
 
-/// Serves the node's port until `stopped` completes.
+/// Serves a port until the sender of `stopped` is dropped.
 fn start_server(
-    socket: std::net::TcpListener,
-    connections: &Arc<Connections>,
+    (socket, port): (std::net::TcpListener, Port),
+    (connections, limits): (&Arc<Connections>, &Arc<Limits>),
     monitor: &Arc<Monitor>,
     routes: Routes,
     config: &ServeConfig,
-    stopped: oneshot::Receiver<()>,
+    mut stopped: watch::Receiver<()>,
 ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, Failure> {
     let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
     let socket = socket.map_err(|error| Failure::resource_limit("cannot use the socket", error))?;
-    let limits = Limits::new(config.security.limits);
     let incoming = Handshakes::new(monitor.access.clone(), limits.clone()).run(connections.clone().accept(socket));
-    let grpc = Admission::new(monitor, limits, Shortcut::new(&monitor.node, routes));
+    let grpc = Admission::new(monitor, limits.clone(), port, Shortcut::new(&monitor.node, monitor.etcd.get(), routes));
+    let etcd = etcd::Pages::new(monitor, grpc.clone(), limits.clone(), config);
     Ok(tokio::spawn(
         Server::builder()
             .accept_http1(true)
@@ -252,8 +257,8 @@ fn start_server(
             // Detects clients that vanish without closing their connection, and frees their resources.
             .http2_keepalive_interval(Some(KEEPALIVE))
             .http2_keepalive_timeout(Some(KEEPALIVE))
-            .serve_with_incoming_shutdown(Front { monitor: monitor.clone(), grpc }, incoming, async {
-                stopped.await.unwrap_or(())
+            .serve_with_incoming_shutdown(Front { monitor: monitor.clone(), grpc, etcd }, incoming, async move {
+                stopped.changed().await.unwrap_or(())
             }),
     ))
 }

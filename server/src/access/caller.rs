@@ -15,12 +15,12 @@ use calamus_tls::rustls::pki_types::CertificateDer;
 use tokio::sync::futures::OwnedNotified;
 use tonic::codegen::http::HeaderMap;
 
-use super::Access;
 use super::audit::Event;
 use super::calls::{Call, Need};
 use super::policy::{Policy, StoredUser};
 use super::rights::{Rights, Verdict};
 use super::sign_in::{Token, bad_token};
+use super::{Access, etcd};
 use crate::peer::clock;
 
 /// What a connection has proved in its handshake.
@@ -123,7 +123,8 @@ impl Caller {
         call: &'static Call,
         headers: &HeaderMap,
     ) -> Result<Caller, TxnError> {
-        if access.is_inactive() {
+        let has_etcd_token = call.need == Need::Etcd && etcd::token_of(headers).is_some();
+        if access.is_inactive() && !has_etcd_token {
             return check_plain(access, call).map(|()| Caller(None));
         }
         let who = identify(access, proof, call, headers);
@@ -144,7 +145,9 @@ impl Caller {
         let can_wait = matches!(call.need, Need::Data | Need::Right(_)) && !call.is_for_new_nodes && !caller.is_node();
         let caught_up = if can_wait { access.check_caught_up() } else { Ok(()) };
         who.and(caught_up).map_err(|error| caller.refuse(error))?;
-        caller.check_token_time()?;
+        if call.need != Need::Etcd {
+            caller.check_token_time()?;
+        }
         caller.require(|_| Ok(()))?;
         Ok(caller)
     }
@@ -303,7 +306,7 @@ impl Caller {
 
 impl State {
     fn needs_policy(&self) -> bool {
-        let is_open = matches!(self.need, Need::Nothing | Need::Tls | Need::Node);
+        let is_open = matches!(self.need, Need::Nothing | Need::Tls | Need::Node | Need::Etcd);
         self.access.tls.is_some() && !is_open && !matches!(self.who, Who::Node(_))
     }
 
@@ -321,11 +324,7 @@ impl State {
                 let text = format!("the certificate names {name:?}, who is not a user; `calamus user add` creates one");
                 TxnError::invalid(reason::UNKNOWN_USER, text)
             })?),
-            Who::Token(token) => {
-                let has_key =
-                    |user: &StoredUser| user.verifier.as_ref().is_some_and(|v| v.public_key == token.public_key);
-                Some(policy.user(&token.claims.user).filter(|(user, _)| has_key(user)).ok_or_else(bad_token)?)
-            }
+            Who::Token(token) => Some(policy.holder_of(token).ok_or_else(bad_token)?),
         };
         Ok(user.filter(|_| policy.is_enabled()))
     }
@@ -358,6 +357,7 @@ fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
 fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) -> Result<Who, TxnError> {
     let by_certificate = match proof {
         _ if call.need == Need::Nothing => return Ok(Who::Anonymous),
+        Proof::Plain if call.need == Need::Etcd => check_plain(access, call).map(|()| &Who::Anonymous)?,
         Proof::Plain => return check_plain(access, call).map(|()| Who::Anonymous),
         Proof::BadCertificate(why) => {
             let text = format!("{why}; get a current one from this cluster's authority: `calamus pki`");
@@ -369,6 +369,10 @@ fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) ->
     match (call.need, headers.get(TOKEN_METADATA)) {
         (Need::Node, _) if !matches!(by_certificate, Who::Node(_)) => {
             Err(TxnError::invalid(reason::NOT_A_NODE, "only a node's certificate may make this call"))
+        }
+        (Need::Etcd, _) => {
+            let token = etcd::token_of(headers).and_then(|token| access.token(&[b"Bearer ", token].concat()).ok());
+            Ok(token.map_or_else(|| by_certificate.clone(), Who::Token))
         }
         (Need::Node | Need::Tls, _) | (_, None) => Ok(by_certificate.clone()),
         (_, Some(header)) => access.token(header.as_bytes()).map(Who::Token),

@@ -2,7 +2,7 @@
 
 use calamus_proto::v1::Privilege::{self, Backup, Membership, Status, Users};
 
-use self::Need::{Data, Identity, Node, Nothing, Right, Tls};
+use self::Need::{Data, Etcd, Identity, Node, Nothing, Right, Tls};
 
 /// What a caller must present, on a node that requires TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub enum Need {
     Right(Privilege),
     /// A node's certificate.
     Node,
+    /// Only TLS. The handler then checks the user, and answers as etcd does.
+    Etcd,
 }
 
 /// A line of the table.
@@ -76,6 +78,11 @@ impl Call {
         &CALLS[1]
     }
 
+    /// Whether it reads or writes for a client, and should be quick.
+    pub fn is_data(&self) -> bool {
+        self.need == Data || self.need == Etcd && !self.is_audited
+    }
+
     /// Its place in [`CALLS`].
     pub fn number(&self) -> usize {
         CALLS.element_offset(self).expect("the call is in the table")
@@ -93,7 +100,8 @@ impl Call {
 
     /// The name for people, such as `Kv.Get`.
     pub fn name(&self) -> String {
-        self.path.rsplit('.').next().unwrap_or(self.path).replace('/', ".")
+        let name = self.path.rsplit('.').next().unwrap_or(self.path).replace('/', ".");
+        if self.need == Etcd { format!("etcd.{name}") } else { name }
     }
 
     /// The name in metrics, which tells the two versions of reflection apart.
@@ -157,6 +165,57 @@ pub static CALLS: &[Call] = &[
     call("/grpc.health.v1.Health/Watch", Nothing).open_stream(),
     call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Identity).stream(),
     call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Identity).stream(),
+    // These stay last, so that a node without etcd's API leaves them out of its metrics.
+    call("/etcdserverpb.KV/Range", Etcd).reads(),
+    call("/etcdserverpb.KV/Put", Etcd),
+    call("/etcdserverpb.KV/Txn", Etcd),
+    call("/etcdserverpb.KV/DeleteRange", Etcd),
+    call("/etcdserverpb.KV/Compact", Etcd),
+    call("/etcdserverpb.KV/RangeStream", Etcd).stream().reads(),
+    call("/etcdserverpb.Watch/Watch", Etcd).open_stream().reads(),
+    call("/etcdserverpb.Lease/LeaseKeepAlive", Etcd).open_stream(),
+    call("/etcdserverpb.Lease/LeaseGrant", Etcd),
+    call("/etcdserverpb.Lease/LeaseRevoke", Etcd),
+    call("/etcdserverpb.Lease/LeaseTimeToLive", Etcd),
+    call("/etcdserverpb.Lease/LeaseLeases", Etcd),
+    call("/v3lockpb.Lock/Lock", Etcd).open_stream(),
+    call("/v3lockpb.Lock/Unlock", Etcd),
+    call("/v3electionpb.Election/Campaign", Etcd).open_stream(),
+    call("/v3electionpb.Election/Observe", Etcd).open_stream(),
+    call("/v3electionpb.Election/Proclaim", Etcd),
+    call("/v3electionpb.Election/Leader", Etcd),
+    call("/v3electionpb.Election/Resign", Etcd),
+    call("/etcdserverpb.Cluster/MemberList", Etcd),
+    call("/etcdserverpb.Cluster/MemberAdd", Etcd).audited(),
+    call("/etcdserverpb.Cluster/MemberRemove", Etcd).audited(),
+    call("/etcdserverpb.Cluster/MemberUpdate", Etcd).audited(),
+    call("/etcdserverpb.Cluster/MemberPromote", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/Status", Etcd),
+    call("/etcdserverpb.Maintenance/Alarm", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/Defragment", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/Hash", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/HashKV", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/MoveLeader", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/Downgrade", Etcd).audited(),
+    call("/etcdserverpb.Maintenance/Snapshot", Etcd).stream().reads().audited(),
+    call("/etcdserverpb.Auth/AuthStatus", Etcd),
+    call("/etcdserverpb.Auth/AuthEnable", Etcd).audited(),
+    call("/etcdserverpb.Auth/AuthDisable", Etcd).audited(),
+    call("/etcdserverpb.Auth/Authenticate", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserAdd", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserGet", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserList", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserDelete", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserChangePassword", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserGrantRole", Etcd).audited(),
+    call("/etcdserverpb.Auth/UserRevokeRole", Etcd).audited(),
+    call("/etcdserverpb.Auth/RoleAdd", Etcd).audited(),
+    call("/etcdserverpb.Auth/RoleGet", Etcd).audited(),
+    call("/etcdserverpb.Auth/RoleList", Etcd).audited(),
+    call("/etcdserverpb.Auth/RoleDelete", Etcd).audited(),
+    call("/etcdserverpb.Auth/RoleGrantPermission", Etcd).audited(),
+    call("/etcdserverpb.Auth/RoleRevokePermission", Etcd).audited(),
+    call("/importpb.Import/Step", Etcd).audited(),
 ];
 
 #[cfg(test)]
@@ -173,13 +232,16 @@ mod tests {
             tonic_health::pb::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+            calamus_proto::etcd::FILE_DESCRIPTOR_SET,
         ];
         let mut count = 0;
         for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
             for (service, method) in file.service.iter().flat_map(|one| one.method.iter().map(move |m| (one, m))) {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 let call = Call::find(&path).unwrap_or_else(|| panic!("{path} needs a line in the table"));
-                assert_eq!(call.is_stream, method.server_streaming(), "{path}");
+                // A call that waits for a lock lasts like a stream.
+                let waits = ["Lock", "Campaign"].contains(&method.name());
+                assert_eq!(call.is_stream, method.server_streaming() || waits, "{path}");
                 count += 1;
             }
         }

@@ -12,7 +12,7 @@ use super::policy::{ADMIN, Policy, Stored, StoredUser};
 use super::rights::{Area, quote};
 
 pub(super) const MAX_NAME_BYTES: usize = 128;
-const MAX_GRANTS: usize = 1000;
+pub const MAX_GRANTS: usize = 1000;
 /// Every node parses the whole policy after each change.
 const MAX_POLICY_BYTES: usize = 2 << 20;
 
@@ -54,17 +54,22 @@ pub fn apply(mut stored: Stored, change: &Change, verifier: Option<Verifier>) ->
             stored.users.iter_mut().for_each(|user| user.roles.retain(|role| role != name));
         }
     }
+    checked(stored)
+}
+
+/// Passes a policy that may be stored.
+pub fn checked(stored: Stored) -> Result<Stored, NodeError> {
     if stored.encoded_len() > MAX_POLICY_BYTES {
         return Err(Refused(format!("users and roles would take more than {MAX_POLICY_BYTES} bytes; remove some")));
     }
-    if stored.enabled && !Policy::new(0, stored.clone()).has_manager() {
+    if (stored.enabled || stored.etcd_enabled) && !Policy::new(0, stored.clone()).has_manager() {
         let text = "no user would be left who may manage users; give the role admin to another user first";
         return Err(Refused(text.to_owned()));
     }
     Ok(stored)
 }
 
-fn check_name(name: &str) -> Result<(), NodeError> {
+pub fn check_name(name: &str) -> Result<(), NodeError> {
     let is_plain = name.trim() == name && !name.contains(char::is_control);
     if (1..=MAX_NAME_BYTES).contains(&name.len()) && is_plain && name != NODE_MARK {
         return Ok(());
@@ -118,7 +123,7 @@ fn change_user(stored: &mut Stored, change: &UserChange, verifier: Option<Verifi
         user.roles.remove(user.roles.iter().position(|role| role == name).ok_or_else(missing)?);
     }
     if verifier.is_some() || change.remove_password {
-        user.verifier = verifier;
+        (user.verifier, user.bcrypt) = (verifier, Vec::new());
     }
     Ok(())
 }
@@ -140,7 +145,8 @@ fn check_rights(rights: &AccessRole) -> Result<(), NodeError> {
         if !(grant.read || grant.write) {
             return Err(Invalid("a grant needs read, write or both".to_owned()));
         }
-        if !(grant.tree_is_prefix && grant.tree.is_empty()) {
+        if !(grant.tree_is_prefix && grant.tree.is_empty() || grant.tree == calamus_etcd::KEYS && !grant.tree_is_prefix)
+        {
             validate::check_tree(&grant.tree).map_err(|(_, why)| Invalid(why))?;
         }
     }

@@ -3,6 +3,7 @@
 //! ```text
 //! calls          the table of all gRPC calls, with what each needs
 //! caller         the identity behind one call, and its checks
+//! etcd           the same for a call of etcd's API
 //! policy         users and roles, as stored in the tree `$auth`
 //! change         changes to them
 //! rights         whether a user's grants cover a key, a range or a transaction
@@ -35,7 +36,8 @@ pub mod caller;
 pub mod calls;
 pub mod certificates;
 pub mod change;
-mod password;
+pub mod etcd;
+pub mod password;
 pub mod policy;
 pub mod rights;
 mod sign_in;

@@ -16,9 +16,10 @@ use prost::Message;
 
 use super::password::Verifier;
 use super::rights::{Area, Rights};
+use super::sign_in::Token;
 
 pub const TREE: &str = "$auth";
-const KEY: &[u8] = b"policy";
+pub const KEY: &[u8] = b"policy";
 
 /// The role that always exists.
 pub const ADMIN: &str = "admin";
@@ -32,6 +33,9 @@ pub struct Stored {
     /// Without [`ADMIN`].
     #[prost(message, repeated, tag = "3")]
     pub roles: Vec<AccessRole>,
+    /// etcd's `auth enable`. It concerns only etcd's API.
+    #[prost(bool, tag = "4")]
+    pub etcd_enabled: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -42,6 +46,9 @@ pub struct StoredUser {
     pub roles: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub verifier: Option<Verifier>,
+    /// The password as etcd hashes it, if it came from an import or through etcd's API. It goes into snapshots for etcd.
+    #[prost(bytes = "vec", tag = "4")]
+    pub bcrypt: Vec<u8>,
 }
 
 impl Stored {
@@ -117,6 +124,17 @@ impl Policy {
 
     pub fn is_enabled(&self) -> bool {
         self.stored.enabled
+    }
+
+    /// Whether the callers of etcd's API are checked.
+    pub fn guards_etcd(&self) -> bool {
+        self.stored.enabled || self.stored.etcd_enabled
+    }
+
+    /// The user of a token, unless the password has changed.
+    pub fn holder_of(&self, token: &Token) -> Option<(&StoredUser, &Rights)> {
+        let has_key = |user: &StoredUser| user.verifier.as_ref().is_some_and(|v| v.public_key == token.public_key);
+        self.user(&token.claims.user).filter(|(user, _)| has_key(user))
     }
 
     pub fn stored(&self) -> &Stored {

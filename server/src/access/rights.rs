@@ -144,10 +144,10 @@ impl Rights {
                 self.range(Write, &rename.tree, None)?;
                 self.range(Write, &rename.new_name, None)
             }
-            // Validation rejects these.
             Some(Kind::PutLeased(leased)) => {
                 leased.put.as_ref().map_or(Ok(()), |put| self.key(Write, &put.tree, &put.key))
             }
+            // Validation rejects these.
             Some(Kind::Session(_) | Kind::Layer(_)) | None => Ok(()),
         }
     }

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::Access;
 use super::change::MAX_NAME_BYTES;
-use super::password::{Claims, PASSWORD_BYTES, Verifier};
+use super::password::{self, Claims, PASSWORD_BYTES, Verifier};
 use super::policy::Policy;
 use super::throttle::Throttle;
 use crate::peer::clock;
@@ -146,6 +146,30 @@ impl Access {
             return Err(TxnError::invalid(reason::BAD_OPERATION, format!("a password has {least} to {most} bytes")));
         }
         self.sign_ins.hash(from, move || Verifier::of(&password)).await
+    }
+
+    /// Prepares a password that comes through etcd's API, which has no least length. Also returns its bcrypt hash.
+    pub async fn hashes_of(&self, password: String, from: IpAddr) -> Result<(Verifier, Vec<u8>), TxnError> {
+        if password.len() > *PASSWORD_BYTES.end() {
+            let text = format!("a password has at most {} bytes", PASSWORD_BYTES.end());
+            return Err(TxnError::invalid(reason::LAYER_REFUSED, text));
+        }
+        self.sign_ins.hash(from, move || (Verifier::of(&password), password::bcrypt_of(&password))).await
+    }
+
+    /// Returns a verifier for the password of an imported user, if it matches etcd's hash. [`Self::sign_in`] must follow,
+    /// because it counts the failure.
+    pub async fn adopt(
+        &self,
+        request: &SignInRequest,
+        bcrypt: Vec<u8>,
+        from: IpAddr,
+    ) -> Result<Option<Verifier>, TxnError> {
+        self.sign_ins.check_throttle(&request.user, from)?;
+        let password = request.password.clone();
+        self.sign_ins
+            .hash(from, move || password::matches_bcrypt(&password, &bcrypt).then(|| Verifier::of(&password)))
+            .await
     }
 
     /// Checks the signature in the value of an `authorization` header. The caller checks the expiry and the key.

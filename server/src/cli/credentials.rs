@@ -100,7 +100,7 @@ pub fn warn(warning: &str) {
     let _ = writeln!(stderr(), "calamus: warning: {warning}");
 }
 
-fn given_password(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
+pub fn given_password(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
     let Some(file) = file else { return Ok(std::env::var(variable).ok().filter(|text| !text.is_empty())) };
     calamus_tls::files::exposure(file).inspect(|warning| warn(warning));
     let text = decode_text(&calamus_tls::files::read(file)?);
@@ -113,7 +113,7 @@ fn given_password(file: Option<&Path>, variable: &str) -> Result<Option<String>,
     })
 }
 
-fn prompt(question: &str, next: &str) -> Result<String, Failure> {
+pub fn prompt(question: &str, next: &str) -> Result<String, Failure> {
     let missing = |why: &dyn std::fmt::Display| Failure::new("no password was given", why, next).with_exit(Exit::Usage);
     if !stderr().is_terminal() {
         return Err(missing(&"there is no terminal to ask on"));

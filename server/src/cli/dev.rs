@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::{Exit, Failure};
 use crate::config::DEFAULT_LOG;
-use crate::dev::{DEFAULT_FIRST_PORT, DevOptions};
+use crate::dev::{DEFAULT_FIRST_PORT, DevOptions, Extras};
 
 /// Starts a cluster on this machine and prints its events. Ctrl-C stops it. The same command restarts it with its data.
 #[derive(Debug, Args)]
@@ -26,6 +26,9 @@ pub struct DevArgs {
     /// Use TLS and access control, with certificates and two users in DIR/certs. Later starts keep them.
     #[arg(long)]
     tls: bool,
+    /// Serve etcd's API too, on the same ports.
+    #[arg(long)]
+    etcd: bool,
     /// Print events as JSON lines.
     #[arg(long)]
     json: bool,
@@ -33,7 +36,7 @@ pub struct DevArgs {
 
 /// Runs `calamus dev`.
 pub fn run(args: DevArgs) -> Result<Exit, Failure> {
-    let DevArgs { nodes, dir, first_port, log, tls, json } = args;
-    crate::dev::run_with(&DevOptions { nodes, dir, first_port, log, json }, tls)?;
+    let DevArgs { nodes, dir, first_port, log, tls, etcd, json } = args;
+    crate::dev::run_with(&DevOptions { nodes, dir, first_port, log, json }, Extras { tls, etcd })?;
     Ok(Exit::Done)
 }

@@ -13,6 +13,7 @@ mod credentials;
 pub mod data;
 mod dev;
 mod drill;
+mod etcd;
 mod offline;
 mod pki;
 mod restore;
@@ -61,6 +62,9 @@ enum Command {
     Role(Box<access::RoleArgs>),
     Backup(backup::BackupArgs),
     Restore(Box<restore::RestoreArgs>),
+    /// Move data from etcd, or back.
+    #[command(subcommand)]
+    Etcd(Box<etcd::EtcdCommand>),
     Check(check::CheckArgs),
     Journal(journal::JournalArgs),
     Page(page::PageArgs),
@@ -115,6 +119,7 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Role(args) => access::run_role(*args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(&args),
+        Command::Etcd(command) => etcd::run(*command),
         Command::Check(args) => check::run(&args),
         Command::Journal(args) => journal::run(&args),
         Command::Page(args) => page::run(&args),

@@ -4,6 +4,7 @@
 //! `--dir`. On later starts, flags can change the addresses, but a different name is rejected.
 
 mod endpoint;
+pub(crate) mod etcd;
 pub mod faults;
 pub mod file;
 pub(crate) mod flags;
@@ -188,6 +189,8 @@ pub(crate) struct ServeConfig {
     pub monitoring: MonitoringConfig,
     #[command(flatten)]
     pub security: SecurityConfig,
+    #[command(flatten)]
+    pub etcd: etcd::EtcdConfig,
     /// The arguments that all this came from, for a reload.
     #[arg(skip)]
     pub arguments: Option<Vec<OsString>>,
@@ -234,8 +237,8 @@ impl ServeConfig {
             metrics_listen: None,
             no_metrics: false,
         };
-        let (join_lists, security, arguments, file, settings) = Default::default();
-        ServeConfig { join_lists, node: node.clone(), monitoring, security, arguments, file, settings }
+        let (join_lists, security, etcd, arguments, file, settings) = Default::default();
+        ServeConfig { join_lists, node: node.clone(), monitoring, security, etcd, arguments, file, settings }
     }
 
     /// The `--join` addresses in their given order, without duplicates.

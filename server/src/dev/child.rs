@@ -44,14 +44,18 @@ impl Children {
         let cannot = |error| Failure::new(format!("cannot start {name}"), error, "check --dir and this user's limits");
         let program = Command::new(std::env::current_exe().map_err(cannot)?);
         let mut command = serve::command(program, SERVE, &self.layout.node_dir(name));
-        command.args(["--log", &self.log_filter]);
+        command.args(["--log", &self.log_filter]).args(self.layout.has_etcd.then_some("--etcd"));
         if !self.layout.has_database(name) {
             command.args(serve::first_start(name, address, join));
         }
         if let Some(dir) = self.layout.certs() {
             command.arg("--certs").arg(dir.join(name));
         }
-        for variable in FLAG_VARIABLES.into_iter().chain(CertificateFlags::VARIABLES) {
+        for variable in FLAG_VARIABLES
+            .into_iter()
+            .chain(CertificateFlags::VARIABLES)
+            .chain(["CALAMUS_ETCD_LISTEN", "CALAMUS_ETCD_ADVERTISE"])
+        {
             command.env_remove(variable);
         }
         self.running.insert(name.clone(), Process::spawn(command, &self.layout.log(name)).map_err(cannot)?);

@@ -85,6 +85,15 @@ fn hints(layout: &Layout) -> String {
         text += "The user ann has a password, and may use only that tree:\n";
         text.extend(["auth whoami", "get greetings hello"].map(|command| format!("  {} {command} {ann}\n", program())));
     }
+    if layout.has_etcd {
+        let tls = layout.certs().map(|dir| {
+            let file = |name: &str| shell_path(&dir.join("admin").join(name));
+            format!(" --cacert {} --cert {} --key {}", file("ca.crt"), file("tls.crt"), file("tls.key"))
+        });
+        let (tls, endpoints) = (tls.unwrap_or_default(), layout.endpoints());
+        text +=
+            &format!("Or with any client of etcd:\n  etcdctl{tls} --endpoints {endpoints} put hello 'good morning'\n");
+    }
     if let [first, _, _, ..] = &layout.nodes[..] {
         let pid_file = shell_path(&layout.node_dir(&first.name).join(crate::serve::PID_FILE));
         text += &format!("Then kill a node and repeat the commands:\n  kill -9 $(cat {pid_file})\n");

@@ -29,6 +29,8 @@ pub struct Layout {
     pub dir: PathBuf,
     /// Ordered by name.
     pub nodes: Vec<DevNode>,
+    /// Whether the nodes serve etcd's API.
+    pub has_etcd: bool,
 }
 
 /// One node.
@@ -59,7 +61,8 @@ impl Layout {
     /// The shell command that restarts a node.
     pub fn restart_command(&self, name: &str) -> String {
         let certs = self.certs().map(|dir| format!(" --certs {}", shell_path(&dir.join(name)))).unwrap_or_default();
-        format!("{} serve --dir {}{certs}", program(), shell_path(&self.node_dir(name)))
+        let etcd = if self.has_etcd { " --etcd" } else { "" };
+        format!("{} serve --dir {}{certs}{etcd}", program(), shell_path(&self.node_dir(name)))
     }
 
     /// The directory with the certificates, if the cluster has TLS.
@@ -134,7 +137,7 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
         let bytes = serde_json::to_vec_pretty(&SavedLayout { nodes: nodes.clone() }).expect("strings are always JSON");
         small_file::write(&disk, dir, FILE, &bytes).map_err(|error| cannot(&error))?;
     }
-    Ok((Layout { dir: dir.clone(), nodes }, lock))
+    Ok((Layout { dir: dir.clone(), nodes, has_etcd: false }, lock))
 }
 
 /// Validates the file, which may have been edited. A node's name becomes a path.

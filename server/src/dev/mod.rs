@@ -58,24 +58,32 @@ pub struct DevOptions {
 
 /// Runs the cluster until SIGINT or SIGTERM.
 pub fn run(options: &DevOptions) -> Result<(), Failure> {
-    run_with(options, false)
+    run_with(options, Extras::default())
 }
 
-/// As [`run`]. With `tls`, or if the directory has certificates already, the cluster has TLS and access control.
-pub(crate) fn run_with(options: &DevOptions, tls: bool) -> Result<(), Failure> {
+/// What a cluster has beyond [`DevOptions`].
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Extras {
+    /// TLS and access control. A directory that has certificates keeps them anyway.
+    pub tls: bool,
+    pub etcd: bool,
+}
+
+pub(crate) fn run_with(options: &DevOptions, extras: Extras) -> Result<(), Failure> {
     output::start(if options.json { lost_events } else { lost_lines })?;
     parent::tie();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::new("cannot start", error, "check the limits of this user (`ulimit -a`)"))?;
-    runtime.block_on(supervise(options, tls))
+    runtime.block_on(supervise(options, extras))
 }
 
-async fn supervise(options: &DevOptions, tls: bool) -> Result<(), Failure> {
+async fn supervise(options: &DevOptions, Extras { tls, etcd }: Extras) -> Result<(), Failure> {
     let printer = Printer { json: options.json };
     let mut signals = DevSignals::new(printer)?;
     let (layout, _lock) = layout::load_or_plan(options)?;
+    let layout = layout::Layout { has_etcd: etcd, ..layout };
     if tls || layout.certs().is_some() {
         secure::issue_certificates(&layout)?;
     }

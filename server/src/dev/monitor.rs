@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_leader_of_an_older_term_does_not_count_and_a_short_gap_is_not_announced() {
-        let mut monitor = Monitor::new(Layout { dir: "x".into(), nodes: Vec::new() });
+        let mut monitor = Monitor::new(Layout { dir: "x".into(), nodes: Vec::new(), has_etcd: false });
         let leader = |name: &str, term| Some(Event::Leader { name: name.to_owned(), term });
         assert_eq!(monitor.leader_event(&[probe("a", Role::Leader, 1), probe("b", Role::Follower, 1)]), leader("a", 1));
         assert_eq!(monitor.leader_event(&[probe("a", Role::Leader, 1), probe("b", Role::Leader, 2)]), leader("b", 2));

@@ -11,7 +11,7 @@ use calamus_replication::timings::FrameTrace;
 
 use super::calls::Ending;
 use super::{Monitor, process};
-use crate::access::calls::{Call, Need};
+use crate::access::calls::Call;
 
 /// Rates reach back to the oldest of this many samples.
 const SAMPLES: usize = 3;
@@ -32,7 +32,7 @@ pub(super) struct Sample {
 
 impl Monitor {
     fn sample(&self) -> Sample {
-        let of_clients = self.calls.all().filter(|(call, _)| call.need == Need::Data);
+        let of_clients = self.calls.all().filter(|(call, _)| call.is_data());
         let failures = of_clients.map(|(_, figures)| figures.endings());
         Sample {
             at: Instant::now(),

@@ -71,6 +71,7 @@ impl Figures {
 
 pub struct Calls {
     pub is_on: AtomicBool,
+    pub has_etcd: AtomicBool,
     pub slow: SlowLog,
     /// In the order of [`CALLS`].
     figures: Vec<Figures>,
@@ -89,13 +90,20 @@ pub struct Running {
 impl Default for Calls {
     fn default() -> Calls {
         let figures = CALLS.iter().map(|_| Figures::default()).collect();
-        Calls { is_on: AtomicBool::new(true), slow: SlowLog::default(), figures, running: Mutex::default() }
+        Calls {
+            is_on: AtomicBool::new(true),
+            has_etcd: AtomicBool::new(false),
+            slow: SlowLog::default(),
+            figures,
+            running: Mutex::default(),
+        }
     }
 }
 
 impl Calls {
     pub fn all(&self) -> impl Iterator<Item = (&'static Call, &Figures)> + Clone {
-        CALLS.iter().zip(&self.figures)
+        let has_etcd = self.has_etcd.load(Relaxed);
+        CALLS.iter().zip(&self.figures).take_while(move |(call, _)| has_etcd || call.need != Need::Etcd)
     }
 
     pub fn of(&self, call: &Call) -> &Figures {
@@ -127,7 +135,7 @@ impl Calls {
         let took = began.elapsed();
         self.of(call).times.record_time(took);
         // The other calls wait by design, for elections or for members.
-        if let Some(left_out) = (call.need == Need::Data).then(|| self.slow.admit(took)).flatten() {
+        if let Some(left_out) = call.is_data().then(|| self.slow.admit(took)).flatten() {
             let (user, result) =
                 (Some(who.describe().0).filter(|name| !name.is_empty()), Ending::LABELS[ending as usize]);
             tracing::warn!(call = call.name(), took_ms = millis(took), result, user, %from, left_out, "slow call");

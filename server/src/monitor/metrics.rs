@@ -161,7 +161,7 @@ impl Monitor {
         metrics! { page;
             "calamus_connections" = (self.count_connections)(), "The open connections of clients and peers.";
             "calamus_sessions" = self.node.count_sessions().map_or(f64::NAN, |count| count as f64), "The open sessions of the cluster.";
-            "calamus_watchers" = self.watches.count(), "The watches that this node serves.";
+            "calamus_watchers" = self.watches.count() + self.etcd.get().map_or(0, |etcd| etcd.watchers() as _), "The watches that this node serves, including etcd's watchers.";
             "calamus_watcher_lag_txns" = self.watches.largest_lag(), "The transactions that the slowest watch has yet to be sent.";
         }
         let methods: Vec<_> = self.calls.all().map(|(call, figures)| (call.label(), call, figures)).collect();

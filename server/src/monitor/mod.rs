@@ -17,8 +17,8 @@ mod metrics;
 mod process;
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use calamus_proto::v1::Setting;
@@ -42,6 +42,8 @@ pub struct Monitor {
     pub targets: CurrentTargets,
     pub runs: Runs,
     pub watches: Watches,
+    /// Set if the node serves etcd's API.
+    pub etcd: OnceLock<calamus_etcd::Etcd>,
     pub calls: Arc<Calls>,
     /// Why the node is not ready, while it is not.
     pub not_ready: Arc<Mutex<Option<String>>>,
@@ -71,6 +73,7 @@ impl Monitor {
             targets,
             runs,
             watches: Watches::new(node.clone()),
+            etcd: OnceLock::new(),
             calls: Arc::default(),
             not_ready: Arc::default(),
             settings: Mutex::default(),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
+use calamus_etcd::Permit;
 use calamus_proto::CLUSTER_METADATA;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::node::service::CertifiedName;
@@ -26,8 +27,9 @@ use super::connections::{Connection, InFlight};
 use super::handshake::{Origin, cut_soon};
 use super::limits::Limits;
 use super::status::{self, of_txn_error};
-use crate::access::caller::Who;
+use crate::access::caller::{Who, client_address};
 use crate::access::calls::{Call, Need};
+use crate::access::etcd::Visit;
 use crate::access::{Access, Caller};
 use crate::monitor::Monitor;
 use crate::monitor::calls::{Calls, Ending, StreamMeter};
@@ -48,14 +50,29 @@ struct Gate {
     access: Arc<Access>,
     limits: Arc<Limits>,
     calls: Arc<Calls>,
+    port: Port,
+}
+
+/// What a port serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Own,
+    /// The address of `--etcd-listen`: only etcd's API, and health checks.
+    Etcd,
 }
 
 impl<S> Admission<S> {
-    pub fn new(monitor: &Monitor, limits: Arc<Limits>, inner: S) -> Self {
+    pub fn new(monitor: &Monitor, limits: Arc<Limits>, port: Port, inner: S) -> Self {
         let cluster = monitor.node.engine().identity().cluster_id.to_string();
         Self {
             inner,
-            gate: Arc::new(Gate { cluster, access: monitor.access.clone(), limits, calls: monitor.calls.clone() }),
+            gate: Arc::new(Gate {
+                cluster,
+                access: monitor.access.clone(),
+                limits,
+                calls: monitor.calls.clone(),
+                port,
+            }),
         }
     }
 }
@@ -64,6 +81,16 @@ impl Gate {
     fn admit(&self, request: &Request<Body>) -> Result<Admitted, Status> {
         let call =
             Call::find(request.uri().path()).ok_or_else(|| Status::unimplemented("this node has no such call"))?;
+        match call.need {
+            Need::Etcd if !self.calls.has_etcd.load(Ordering::Relaxed) => {
+                return Err(Status::unimplemented("this node of Calamus serves etcd's API only with --etcd"));
+            }
+            Need::Etcd | Need::Nothing => {}
+            _ if self.port == Port::Etcd => {
+                return Err(Status::unimplemented("this port serves only etcd's API; use the node's own"));
+            }
+            _ => {}
+        }
         self.check(call, request).inspect_err(|rejection| self.calls.count(call, Ending::of(rejection.code())))
     }
 
@@ -81,7 +108,7 @@ impl Gate {
         let is_peer = call.need == Need::Node || caller.is_node();
         if call.need == Need::Node {
             connection.is_peer.store(true, Ordering::Relaxed);
-        } else if call.need == Need::Data && connection.is_over_capacity() {
+        } else if call.is_data() && connection.is_over_capacity() {
             // Peers and operators must still get through.
             return Err(overloaded());
         }
@@ -98,7 +125,19 @@ impl Gate {
 
     /// Gives the handler what it needs of the admission, and counts the bytes of the request.
     fn prepare(&self, mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
-        if admitted.caller.is_active() {
+        if admitted.call.need == Need::Etcd {
+            let from = client_address(origin_of(&request).1.address);
+            let visit = Visit::new(&self.access, &admitted.caller, from, request.headers());
+            if admitted.call.path.starts_with(crate::etcd::AUTH_PREFIX) {
+                request.extensions_mut().insert(visit);
+            } else {
+                request.extensions_mut().insert(Permit::new(visit));
+            }
+            if admitted.call.stays_open {
+                // Its requests are small, are read one by one, and never end.
+                return request;
+            }
+        } else if admitted.caller.is_active() {
             request.extensions_mut().insert(admitted.caller.clone());
         }
         if let Who::Node(Some(name)) = admitted.caller.who() {

@@ -63,7 +63,7 @@ impl Auth for AuthService {
         let user = |user: &StoredUser| User {
             name: user.name.clone(),
             roles: user.roles.clone(),
-            has_password: user.verifier.is_some(),
+            has_password: user.verifier.is_some() || !user.bcrypt.is_empty(),
         };
         let users = stored.users.iter().map(user).collect();
         Ok(Response::new(ListAccessResponse { enabled: stored.enabled, users, roles: stored.all_roles() }))
@@ -136,7 +136,7 @@ impl AuthService {
     }
 
     /// Returns the names of the members that are down, or have not applied `txn_id` in time.
-    async fn wait_for_members(&self, txn_id: u64) -> Vec<String> {
+    pub async fn wait_for_members(&self, txn_id: u64) -> Vec<String> {
         let confirm = async |member: &Member| {
             while self.status_of(member).await?.applied_txn < txn_id {
                 tokio::time::sleep(POLL_INTERVAL).await;

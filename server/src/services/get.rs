@@ -49,7 +49,7 @@ fn find(txn: ReadTxn, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Looku
     if found.value.len() > max_bytes {
         return Ok(Lookup::TooLarge);
     }
-    let value = found.value.to_vec().map_err(scan::read_failed)?.into();
+    let value = calamus_etcd::value_of(tree, found.value.to_vec().map_err(scan::read_failed)?.into());
     Ok(Lookup::Copied(Some(Entry { key: key.clone(), value, version: found.version.0 })))
 }
 

@@ -24,10 +24,10 @@
 //! A call between nodes goes into `raft.proto` instead, needs that line too, and is served by `replication/src/node/service.rs`.
 
 pub(crate) mod admission;
-mod auth;
+pub(crate) mod auth;
 mod backup;
 pub(crate) mod bodies;
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod connections;
 mod get;
 pub(crate) mod handshake;

@@ -150,7 +150,11 @@ impl Scan {
                 break;
             }
             bytes += size;
-            let value = if self.keys_only { Bytes::new() } else { cursor.value().to_vec()?.into() };
+            let value = if self.keys_only {
+                Bytes::new()
+            } else {
+                calamus_etcd::value_of(&self.tree, cursor.value().to_vec()?.into())
+            };
             entries.push(Entry { key: Bytes::copy_from_slice(cursor.key()), value, version: cursor.version().0 });
             self.left = self.left.map(|left| left - 1);
             at_entry = if self.reverse { cursor.previous()? } else { cursor.next()? };
@@ -180,8 +184,11 @@ impl Scan {
     }
 }
 
-/// Rejects a tree name that clients may not use.
+/// Rejects a tree name that clients may not read.
 pub fn check_tree_name(tree: &str) -> Result<(), TxnError> {
+    if tree == calamus_etcd::KEYS {
+        return Ok(());
+    }
     validate::check_tree(tree).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
 }
 

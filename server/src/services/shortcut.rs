@@ -1,8 +1,10 @@
-//! Hands `Kv` calls straight to their service. The router would allocate about ten times for each.
+//! Hands `Kv` calls, and those of etcd's `KV`, straight to their service. The router would allocate about ten times for each.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
+use calamus_etcd::Etcd;
+use calamus_proto::etcd::etcdserverpb::kv_server::KvServer as EtcdKvServer;
 use calamus_proto::v1::kv_server::KvServer;
 use calamus_replication::Node;
 use tonic::body::Body;
@@ -16,12 +18,13 @@ use super::kv::{self, KvService};
 #[derive(Clone)]
 pub struct Shortcut {
     kv: Option<KvServer<KvService>>,
+    etcd: Option<EtcdKvServer<Etcd>>,
     others: Routes,
 }
 
 impl Shortcut {
-    pub fn new(node: &Node, others: Routes) -> Self {
-        Self { kv: kv::server(node), others: others.prepare() }
+    pub fn new(node: &Node, etcd: Option<&Etcd>, others: Routes) -> Self {
+        Self { kv: kv::server(node), etcd: etcd.map(Etcd::kv_server), others: others.prepare() }
     }
 }
 
@@ -36,8 +39,9 @@ impl Service<Request<Body>> for Shortcut {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match &mut self.kv {
-            Some(kv) if request.uri().path().starts_with(kv::PATH_PREFIX) => kv.call(request),
+        match (&mut self.kv, &mut self.etcd) {
+            (Some(kv), _) if request.uri().path().starts_with(kv::PATH_PREFIX) => kv.call(request),
+            (_, Some(kv)) if request.uri().path().starts_with("/etcdserverpb.KV/") => kv.call(request),
             _ => Box::pin(self.others.call(request)),
         }
     }

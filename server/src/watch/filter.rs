@@ -70,7 +70,7 @@ impl Filter {
             let name = &frame.trees()[usize::from(change.tree)];
             let next = tree_indexes.len();
             let tree = *tree_indexes.entry(change.tree).or_insert(next);
-            let change = WatchChange { tree: tree as u32, kind: Some(self.kind(&change.kind)) };
+            let change = WatchChange { tree: tree as u32, kind: Some(self.kind(name, &change.kind)) };
             // Allow for the field tag, the length prefix and one copy of the tree name.
             let size = change.encoded_len() + 8 + name.len();
             if bytes + size > max_bytes && !message.changes.is_empty() {
@@ -103,7 +103,7 @@ impl Filter {
                 batch.trees.push(frame.trees()[usize::from(change.tree)].clone());
                 batch.trees.len() as u32 - 1
             });
-            match self.kind(&change.kind) {
+            match self.kind(&frame.trees()[usize::from(change.tree)], &change.kind) {
                 Kind::Put(PutChange { key, value }) => {
                     batch.put_trees.push(tree + 1);
                     batch.key_lengths.push(key.len() as u32);
@@ -155,8 +155,10 @@ impl Filter {
         begins_before_the_end && ends_after_the_start && !self.range.is_empty()
     }
 
-    fn kind(&self, kind: &ChangeKind) -> Kind {
-        let value_of = |value: &ChangedValue| if self.keys_only { Bytes::new() } else { value.to_bytes() };
+    fn kind(&self, tree: &str, kind: &ChangeKind) -> Kind {
+        let value_of = |value: &ChangedValue| {
+            if self.keys_only { Bytes::new() } else { calamus_etcd::value_of(tree, value.to_bytes()) }
+        };
         // In a multi-value tree the value identifies the change just as the key does, so `keys_only` keeps it.
         let member = |key: &Bytes, value: &ChangedValue| ValueChange { key: key.clone(), value: value.to_bytes() };
         match kind {

@@ -158,7 +158,9 @@ impl Watches {
 
 fn filter_of(request: &WatchRequest) -> Result<Filter, TxnError> {
     let tree = Some(request.tree.clone()).filter(|tree| !tree.is_empty());
-    if let Some(name) = tree.as_deref().filter(|name| !(request.include_system && name.starts_with('$'))) {
+    if let Some(name) =
+        tree.as_deref().filter(|name| !(request.include_system && name.starts_with('$') || *name == calamus_etcd::KEYS))
+    {
         validate::check_tree(name).map_err(|(word, text)| TxnError::invalid(word, text))?;
     }
     let range = KeyRange::from_message(request.range.as_ref())

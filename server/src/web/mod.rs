@@ -1,7 +1,7 @@
 //! HTTP beside gRPC: probes, metrics and the console, on the node's own port.
 //!
 //! ```text
-//! mod        tells gRPC, gRPC-Web and pages apart
+//! mod        tells gRPC, gRPC-Web, etcd's JSON and pages apart
 //! pages      `/livez`, `/readyz`, `/metrics`, and the console's files
 //! listener   the address of `--metrics-listen`
 //! console/   the console, a page that makes gRPC-Web calls
@@ -48,6 +48,7 @@ use crate::services::bodies::ResponseBody;
 pub struct Front<S> {
     pub monitor: Arc<Monitor>,
     pub grpc: S,
+    pub etcd: Option<Arc<crate::etcd::Pages>>,
 }
 
 type Answer = Result<Response<ResponseBody>, Infallible>;
@@ -70,7 +71,11 @@ where
         if !is_web && content_type.starts_with(b"application/grpc") && request.version() == Version::HTTP_2 {
             return Either::Left(self.grpc.call(request));
         }
-        let answer = if !is_web {
+        let answer = if let Some(etcd) =
+            self.etcd.as_ref().filter(|_| calamus_etcd::http::Http::serves(request.uri().path()))
+        {
+            etcd.answer(request).map(Ok).boxed()
+        } else if !is_web {
             let (monitor, request) = (self.monitor.clone(), request.map(drop));
             async move { Ok(pages::on_own_port(&monitor, &request).await.map(full)) }.boxed()
         } else if self.is_called_by_own_name(&request) {

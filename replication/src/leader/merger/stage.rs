@@ -68,6 +68,8 @@ impl BatchTxn {
 #[derive(Default)]
 pub(super) struct BatchAnswers {
     began: Option<Instant>,
+    /// The time of the record.
+    wall_micros: u64,
     ran: Vec<BatchTxn>,
     /// Bytes of the requests that were rejected or cancelled, and so do not depend on the batch.
     done_bytes: usize,
@@ -143,10 +145,10 @@ impl Worker {
         };
         batch.limit_record(self.options.record_bytes);
         self.layers.begin_batch(&batch);
-        let now = Duration::from_micros(self.uptime_micros());
-        self.layers.describe_batch(now, self.options.clock.micros(), runs_on == RunsOn::Runtime);
+        let (now, wall_micros) = (Duration::from_micros(self.uptime_micros()), self.options.clock.micros());
+        self.layers.describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
         self.shortage = Shortage::measure(self);
-        let mut answers = BatchAnswers { began: Some(Instant::now()), ..BatchAnswers::default() };
+        let mut answers = BatchAnswers { began: Some(Instant::now()), wall_micros, ..BatchAnswers::default() };
         self.layers.sessions().store_late(&mut batch);
         while let Some(waiting) = self.queue.pop_front() {
             if waiting.term.is_some_and(|named| named != term) && !fail_points.is_set("forwarded_copy_in_later_term") {
@@ -336,9 +338,8 @@ impl Worker {
 
     /// Seals the batch and proposes its record, unless it changed nothing.
     pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: BatchAnswers) {
-        let now = self.options.clock.micros();
         self.layers.staged(TxnId(batch.builds_on().0 + batch.txns()));
-        let staged = match batch.seal(now) {
+        let staged = match batch.seal(answers.wall_micros) {
             Err(BatchError::TooLarge { .. }) if answers.ran.len() > 1 => {
                 self.forget_batch(&answers);
                 return self.run_one_by_one(answers);

@@ -1,0 +1,336 @@
+//! What all services share: snapshots, calls of the layer, and their retries.
+//!
+//! etcd's clients do not send a write again. So a node holds it over a failover, and sends it to the new leader if it is
+//! certain that the old one has not committed it. A client sees an error only if that is unknown, or after [`PATIENCE`].
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use calamus_engine::ReadTxn;
+use calamus_proto::etcd::etcdserverpb::{Member, ResponseHeader};
+use calamus_proto::v1::{Consistency, Privilege, SeenTxn};
+use calamus_replication::error::{Outcome, TxnError, reason};
+use calamus_replication::layer::LayerError;
+use calamus_replication::{Leadership, Node};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use crate::error::{Refusal, status_of};
+use crate::host::{Host, Permit};
+use crate::layer::{Command, EtcdLayer, Reply, Request};
+use crate::store::{State, View};
+use crate::watch::Hub;
+
+/// How long a request is tried again, as in etcd.
+const PATIENCE: Duration = Duration::from_secs(7);
+const PAUSE: Duration = Duration::from_millis(20);
+/// How long a client that requires a leader waits for one. An election is shorter.
+const LEADER_PATIENCE: Duration = Duration::from_millis(700);
+/// Its streams end after so many quorum rounds in a row have failed, half a second apart.
+const FAILED_ROUNDS: u32 = 3;
+/// The reads that may run on threads of their own at once.
+const LONG_READS: usize = 16;
+
+/// The settings of a node's etcd API.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The largest request, in bytes. A change holds two values, so it must stay below 4 MiB.
+    pub max_request_bytes: usize,
+    /// The most entries in each list of a transaction.
+    pub max_txn_ops: usize,
+    /// How often an idle watcher that has asked for it is told the revision.
+    pub progress_interval: Duration,
+    /// `http` or `https`, for the members' URLs.
+    pub scheme: &'static str,
+    /// This node's URL for etcd's clients, if it is not the node's own address.
+    pub url: Option<String>,
+    /// Where a snapshot is built. It needs twice the size of the keys and values.
+    pub scratch: PathBuf,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            max_request_bytes: 1536 << 10,
+            max_txn_ops: 128,
+            progress_interval: Duration::from_secs(5),
+            scheme: "http",
+            url: None,
+            scratch: std::env::temp_dir(),
+        }
+    }
+}
+
+/// The etcd API of one node. Clones share it.
+#[derive(Clone)]
+pub struct Etcd(Arc<Shared>);
+
+struct Shared {
+    node: Node,
+    host: Arc<dyn Host>,
+    options: Options,
+    ids: ResponseHeader,
+    leadership: watch::Receiver<Leadership>,
+    hub: Hub,
+    /// The newest transaction that this node has acknowledged. etcd's members have applied what they acknowledge, so
+    /// local reads wait for it.
+    acknowledged: AtomicU64,
+    long_reads: Arc<Semaphore>,
+    /// Kept current only while it has receivers.
+    is_leaderless: watch::Sender<bool>,
+}
+
+/// A consistent view of this node's trees. Drop it as soon as possible.
+#[derive(Clone)]
+pub(crate) struct Snapshot {
+    txn: ReadTxn,
+    pub state: State,
+}
+
+impl Snapshot {
+    pub fn new(txn: ReadTxn) -> Result<Snapshot, LayerError> {
+        Ok(Snapshot { state: State::read(&txn)?, txn })
+    }
+
+    pub fn view(&self, is_short: bool) -> View<'_, ReadTxn> {
+        View::new(&self.txn, self.state.revision + i64::from(!self.state.deferred.is_empty()), &[], is_short)
+    }
+
+    pub fn must_jump(&self) -> bool {
+        self.state.must_jump(self.txn.view().superblock.timeline.0)
+    }
+}
+
+impl Etcd {
+    /// The node must have been started with an [`EtcdLayer`]. The caller runs [`Self::run`] beside the services.
+    pub fn new(node: &Node, host: Arc<dyn Host>, options: Options) -> Etcd {
+        let identity = node.engine().identity();
+        let ids = ResponseHeader {
+            cluster_id: identity.cluster_id.0 as u64,
+            member_id: identity.raft_id.0,
+            ..Default::default()
+        };
+        Etcd(Arc::new(Shared {
+            node: node.clone(),
+            host,
+            options,
+            ids,
+            leadership: node.leadership(),
+            hub: Hub::default(),
+            acknowledged: AtomicU64::new(0),
+            long_reads: Arc::new(Semaphore::new(LONG_READS)),
+            is_leaderless: watch::Sender::new(false),
+        }))
+    }
+
+    /// The background task: feeds the watchers, notices a lost quorum, and tells the cluster this node's URL.
+    pub async fn run(&self) -> Infallible {
+        tokio::join!(self.hub().run(self), self.follow_quorum(), self.publish_url()).0
+    }
+
+    pub(crate) fn node(&self) -> &Node {
+        &self.0.node
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.0.host
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.0.options
+    }
+
+    pub(crate) fn hub(&self) -> &Hub {
+        &self.0.hub
+    }
+
+    /// The number of watchers that this node serves.
+    #[must_use]
+    pub fn watchers(&self) -> usize {
+        self.hub().count()
+    }
+
+    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        let raft_term = match &*self.0.leadership.borrow() {
+            Leadership::Leading { term } | Leadership::Following { term, .. } => term.0,
+            Leadership::Stopped { .. } => 0,
+        };
+        Some(ResponseHeader { revision, raft_term, ..self.0.ids })
+    }
+
+    /// A header with the revision that this node has applied.
+    ///
+    /// # Errors
+    /// Fails if the trees cannot be read.
+    pub fn local_header(&self) -> Result<Option<ResponseHeader>, Status> {
+        Ok(self.header(self.applied()?.state.revision))
+    }
+
+    /// What this node has applied, whatever its age and state.
+    pub(crate) fn applied(&self) -> Result<Snapshot, Status> {
+        Snapshot::new(self.node().engine().read()).map_err(status_of)
+    }
+
+    /// Opens a snapshot for a client. A serializable one needs no quorum.
+    pub(crate) async fn snapshot(&self, is_serializable: bool) -> Result<Snapshot, Status> {
+        let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
+        let mut deadline = None;
+        loop {
+            let seen = SeenTxn { txn_id: self.0.acknowledged.load(Ordering::Acquire), timeline: 0 };
+            let seen = if is_serializable { seen } else { SeenTxn::default() };
+            match self.node().read_at_least(consistency, seen).await {
+                Ok((txn, _)) => {
+                    let snapshot = Snapshot::new(txn).map_err(status_of)?;
+                    snapshot.state.check_usable()?;
+                    if !snapshot.must_jump() {
+                        return Ok(snapshot);
+                    }
+                    drop(snapshot);
+                    Box::pin(self.send(&Command::Continue(()).into())).await?;
+                }
+                Err(error) => pause_or_fail(error, &mut deadline).await?,
+            }
+        }
+    }
+
+    /// Runs `read` here if it is short, and otherwise again on a thread of its own.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        snapshot: Snapshot,
+        read: impl Fn(&View<'_, ReadTxn>, &State) -> Result<T, LayerError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let short = read(&snapshot.view(true), &snapshot.state);
+        match short {
+            Err(LayerError::TakesLong) => {
+                self.on_thread(move || read(&snapshot.view(false), &snapshot.state).map_err(status_of)).await
+            }
+            done => done.map_err(status_of),
+        }
+    }
+
+    pub(crate) async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.0.long_reads.clone().acquire_owned().await;
+        let done = tokio::task::spawn_blocking(move || (work(), drop(turn)).0).await;
+        done.map_err(|error| Status::internal(format!("the read has not ended: {error}")))?
+    }
+
+    /// Runs a command that the caller is allowed to by the leader's policy, and waits until its revision is visible.
+    pub(crate) async fn call(&self, permit: &Permit, command: Command) -> Result<Reply, Status> {
+        let mut request = Request::from(command);
+        let reply = loop {
+            let command = request.command.as_ref().expect("it has one");
+            let checked = permit.check(|rights| self.allows(rights, command));
+            let checked = match checked {
+                // The right may be newer than this node's copy.
+                Err(_) if !self.node().leads() && Box::pin(self.snapshot(false)).await.is_ok() => {
+                    permit.check(|rights| self.allows(rights, command))
+                }
+                checked => checked,
+            };
+            request.policy = checked?;
+            match self.send(&request).await {
+                Err(status) if Refusal::OLD_POLICY.is(&status) => drop(Box::pin(self.snapshot(false)).await?),
+                reply => break reply?,
+            }
+        };
+        if reply.is_deferred {
+            while Box::pin(self.send(&Command::Continue(()).into())).await?.revision < reply.revision {}
+        }
+        Ok(reply)
+    }
+
+    /// Sends a request to the layer, again while that is safe.
+    pub(crate) async fn send(&self, request: &Request) -> Result<Reply, Status> {
+        let mut deadline = None;
+        loop {
+            let error = match self.node().call::<EtcdLayer>(request).await {
+                Ok(called) => {
+                    self.0.acknowledged.fetch_max(called.txn_id, Ordering::Release);
+                    return Ok(called.response);
+                }
+                Err(error) => error,
+            };
+            if Refusal::within(&error) == Some(Refusal::DELETING) {
+                // The leader is making progress, so only the client's own deadline applies.
+                sleep(PAUSE).await;
+                continue;
+            }
+            let may_repeat =
+                error.outcome == Outcome::Unknown && request.command.as_ref().is_some_and(Command::is_idempotent);
+            pause_or_fail(TxnError { retryable: error.retryable || may_repeat, ..error }, &mut deadline).await?;
+        }
+    }
+
+    /// Checks a right that does not concern keys, by the newest policy.
+    pub(crate) async fn require(&self, permit: &Permit, privilege: Privilege) -> Result<(), Status> {
+        self.node().read(Consistency::Linearizable).await.map_err(status_of)?;
+        permit.check(|rights| rights.has(privilege)).map(drop)
+    }
+
+    /// Refuses a call that requires a leader while there is none. Returns whether it requires one.
+    pub(crate) async fn check_leader(&self, metadata: &MetadataMap) -> Result<bool, Status> {
+        if metadata.get("hasleader").is_none_or(|value| value != "true") {
+            return Ok(false);
+        }
+        let mut leadership = self.0.leadership.clone();
+        let is_known = |now: &Leadership| now.leading().is_some() || now.leader().is_some();
+        let is_known = matches!(timeout(LEADER_PATIENCE, leadership.wait_for(is_known)).await, Ok(Ok(_)));
+        if is_known && !*self.0.is_leaderless.borrow() { Ok(true) } else { Err(Refusal::NO_LEADER.into()) }
+    }
+
+    /// Resolves when a stream must end: when the consensus stops, or without a leader if it `requires_leader`.
+    pub(crate) async fn stream_end(&self, requires_leader: bool) -> Status {
+        let mut leadership = self.0.leadership.clone();
+        let stopped = async { drop(leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })).await) };
+        let leaderless = async { drop(self.0.is_leaderless.subscribe().wait_for(|is| *is).await) };
+        tokio::select! {
+            () = stopped => Refusal::STOPPED.into(),
+            () = leaderless, if requires_leader => Refusal::NO_LEADER.into(),
+        }
+    }
+
+    async fn follow_quorum(&self) {
+        let mut failed = 0;
+        loop {
+            sleep(if failed < FAILED_ROUNDS { 25 * PAUSE } else { 5 * PAUSE }).await;
+            let is_needed = failed > 0 || self.0.is_leaderless.receiver_count() > 0;
+            failed = if is_needed && !self.node().reaches_quorum().await { FAILED_ROUNDS.min(failed + 1) } else { 0 };
+            let is_leaderless = failed == FAILED_ROUNDS;
+            self.0.is_leaderless.send_if_modified(|was| std::mem::replace(was, is_leaderless) != is_leaderless);
+        }
+    }
+
+    async fn publish_url(&self) {
+        let (id, url) = (self.0.ids.member_id, &self.options().url);
+        let publish = async || {
+            if self.snapshot(false).await?.state.urls.get(&id) != url.as_ref() {
+                let member = Member { id, client_ur_ls: url.iter().cloned().collect(), ..Member::default() };
+                self.send(&Command::Publish(member).into()).await?;
+            }
+            Ok::<(), Status>(())
+        };
+        while let Err(status) = publish().await {
+            tracing::debug!(error = status.message(), "the URL for etcd's clients is not published yet");
+            sleep(10 * PAUSE).await;
+        }
+    }
+}
+
+/// Waits a moment if the request may be tried again. The first failure sets the deadline.
+async fn pause_or_fail(error: TxnError, deadline: &mut Option<Instant>) -> Result<(), Status> {
+    let is_late = Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+    if !error.retryable || is_late || matches!(error.reason, reason::STORAGE | reason::STOPPING) {
+        return Err(status_of(error));
+    }
+    sleep(PAUSE).await;
+    Ok(())
+}

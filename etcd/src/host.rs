@@ -1,0 +1,102 @@
+//! What the program that serves the API supplies.
+
+use std::sync::Arc;
+
+use calamus_proto::etcd::importpb::Accounts;
+use calamus_proto::v1::Privilege;
+use tonic::Status;
+
+use crate::span::Span;
+
+/// The node's users, and its ways to change the cluster.
+#[tonic::async_trait]
+pub trait Host: Send + Sync + 'static {
+    /// The users and roles, for a snapshot.
+    ///
+    /// # Errors
+    /// Fails if they cannot be read.
+    fn accounts(&self) -> Result<Accounts, Status>;
+
+    /// Adds the users and roles of a snapshot. It may be called again with the same ones.
+    async fn import_accounts(&self, accounts: Accounts) -> Result<(), Status>;
+
+    /// Changes the member of this name, through the leader.
+    async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status>;
+}
+
+/// A change of the membership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    /// The member leaves the cluster.
+    Remove,
+    /// The member becomes a voter.
+    Promote,
+}
+
+/// The rights of a user whose rights are limited.
+pub trait Rights {
+    /// Whether the user may read all these keys.
+    fn reads(&self, span: &Span) -> bool;
+    /// Whether the user may write all these keys.
+    fn writes(&self, span: &Span) -> bool;
+    /// Whether the user has a right that does not concern keys.
+    fn has(&self, privilege: Privilege) -> bool;
+}
+
+/// The caller of one call.
+pub trait Visitor: Send + Sync + 'static {
+    /// Checks the caller by the policy that this node has applied, and returns the txn id that wrote it, or 0. `allows` is
+    /// asked only if the caller's rights are limited.
+    ///
+    /// A node may lag. So a read is checked *after* its snapshot is opened, and a write carries the returned number to
+    /// the leader, which refuses it if the policy has changed.
+    ///
+    /// # Errors
+    /// Fails if the caller is unknown, or if `allows` says no.
+    fn check(&self, allows: &dyn Fn(&dyn Rights) -> bool) -> Result<u64, Status>;
+
+    /// Whether the audit log records writes.
+    fn audits_writes(&self) -> bool;
+
+    /// Records a write in the audit log.
+    fn record(&self, what: &str, outcome: Result<(), &Status>);
+}
+
+/// The host puts this into the extensions of each request. Without it, the caller may do anything.
+#[derive(Clone, Default)]
+pub struct Permit(Option<Arc<dyn Visitor>>);
+
+impl Permit {
+    /// The permit of `visitor`.
+    pub fn new(visitor: Arc<dyn Visitor>) -> Permit {
+        Permit(Some(visitor))
+    }
+
+    pub(crate) fn check(&self, allows: impl Fn(&dyn Rights) -> bool) -> Result<Option<u64>, Status> {
+        self.0.as_ref().map(|visitor| visitor.check(&allows)).transpose()
+    }
+
+    /// `what` is asked only if the audit log records writes.
+    pub(crate) fn begin_record(&self, what: impl FnOnce() -> String) -> WriteRecord<'_> {
+        WriteRecord(self.0.as_deref().filter(|visitor| visitor.audits_writes()).map(|visitor| (visitor, what())))
+    }
+}
+
+/// A write for the audit log. It is recorded even if its caller leaves before the outcome is known.
+pub(crate) struct WriteRecord<'a>(Option<(&'a dyn Visitor, String)>);
+
+impl WriteRecord<'_> {
+    pub fn end<T>(&mut self, result: &Result<T, Status>) {
+        if let Some((visitor, what)) = self.0.take() {
+            visitor.record(&what, result.as_ref().map(drop));
+        }
+    }
+}
+
+impl Drop for WriteRecord<'_> {
+    fn drop(&mut self) {
+        if self.0.is_some() {
+            self.end::<()>(&Err(Status::cancelled("")));
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! etcd over HTTP/1.1: the JSON gateway, the v2 keys API, `/version` and `/health`.
+//!
+//! Both APIs are clients of the gRPC services, inside the process. So their calls pass the host's admission like any
+//! other, with the same rights, limits, metrics and audit log.
+//!
+//! A page of another site could send these requests from a visitor's browser, because they need no special content type.
+//! Browsers name the site in `Origin` or `Sec-Fetch-Site`, and such requests are refused.
+
+mod gateway;
+mod v2;
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use serde_json::{Value, json};
+use tonic::body::Body;
+use tonic::codegen::http::header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
+use tonic::codegen::http::{Method, Request, Response, StatusCode};
+use tonic::{Extensions, Status};
+use tower::util::BoxCloneSyncService;
+
+pub use self::gateway::error_page;
+use crate::VERSION;
+use crate::front::Etcd;
+
+/// The host's gRPC services, behind its admission.
+pub type Grpc = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// What a node serves over HTTP.
+#[derive(Clone)]
+pub struct Http {
+    etcd: Etcd,
+    grpc: Grpc,
+    has_v2: bool,
+}
+
+impl Http {
+    /// With `has_v2`, it also serves the part of the v2 API that Patroni needs.
+    #[must_use]
+    pub fn new(etcd: Etcd, grpc: Grpc, has_v2: bool) -> Http {
+        Http { etcd, grpc, has_v2 }
+    }
+
+    /// Whether a path is one of etcd's.
+    #[must_use]
+    pub fn serves(path: &str) -> bool {
+        matches!(path, "/version" | "/health")
+            || ["/v3/", "/v3beta/", "/v2/"].iter().any(|start| path.starts_with(start))
+    }
+
+    /// Answers a request. Its extensions are passed on to the gRPC calls that it makes.
+    pub async fn answer(self, request: Request<Body>) -> Response<Body> {
+        let (path, headers) = (request.uri().path(), request.headers());
+        let is_from_page =
+            headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|site| site != "none");
+        match path {
+            "/version" | "/health" if request.method() != Method::GET => {
+                json_page(StatusCode::METHOD_NOT_ALLOWED, &json!({"message": "this page takes GET"}))
+            }
+            "/version" => {
+                json_page(StatusCode::OK, &json!({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION}))
+            }
+            "/health" => self.health(request.uri().query().unwrap_or_default().contains("serializable=true")).await,
+            _ if is_from_page => error_page(&Status::permission_denied("a web page may not call etcd's API")),
+            _ if !path.starts_with("/v2/") => self.gateway(request).await.unwrap_or_else(|status| error_page(&status)),
+            _ if self.has_v2 => self.v2(request).await,
+            _ => json_page(
+                StatusCode::NOT_IMPLEMENTED,
+                &json!({"message": "the v2 API is off; use v3, or serve --etcd-v2"}),
+            ),
+        }
+    }
+
+    async fn health(&self, is_serializable: bool) -> Response<Body> {
+        let reason = match self.etcd.alarms() {
+            Err(status) => status.message().to_owned(),
+            Ok(alarms) if !alarms.is_empty() => format!("ALARM {}", alarms[0].alarm().as_str_name()),
+            Ok(_) if !is_serializable && !self.etcd.node().reaches_quorum().await => "RAFT NO LEADER".to_owned(),
+            Ok(_) => String::new(),
+        };
+        let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        json_page(status, &json!({"health": reason.is_empty().to_string(), "reason": reason}))
+    }
+
+    /// Reads a body, in which values take up to three times their size.
+    async fn body_of(&self, body: Body) -> Result<Bytes, Status> {
+        let limited = Limited::new(body, 3 * self.etcd.options().max_request_bytes + (64 << 10));
+        let whole = tokio::time::timeout(std::time::Duration::from_secs(30), limited.collect()).await;
+        match whole.map_err(|_| Status::deadline_exceeded("the request's body has not ended within 30 s"))? {
+            Ok(whole) => Ok(whole.to_bytes()),
+            Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(crate::Refusal::TOO_LARGE.into()),
+            Err(error) => Err(Status::invalid_argument(format!("the request's body cannot be read: {error}"))),
+        }
+    }
+}
+
+/// What the gRPC calls take over from their HTTP request.
+#[derive(Clone)]
+struct Origin {
+    metadata: tonic::metadata::MetadataMap,
+    extensions: Extensions,
+}
+
+impl Origin {
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        tonic::Request::from_parts(self.metadata.clone(), self.extensions.clone(), message)
+    }
+}
+
+fn page(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
+    let response = Response::builder().status(status).header(CONTENT_TYPE, content_type);
+    response
+        .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(CACHE_CONTROL, "no-store")
+        .body(body)
+        .expect("the headers are valid")
+}
+
+fn whole(content: impl Into<Bytes>) -> Body {
+    Body::new(Full::new(content.into()))
+}
+
+fn json_page(status: StatusCode, value: &Value) -> Response<Body> {
+    page(status, "application/json", whole(value.to_string()))
+}

@@ -1,0 +1,176 @@
+//! The part that runs on the leader: every request that writes, or that needs the leases' clock.
+//!
+//! # One revision, one transaction
+//!
+//! A request is one transaction of Calamus, so its changes, its entries in the log and its leases commit together or not
+//! at all. The revision is the last one in the log, so no crash and no failover can repeat or skip one.
+//!
+//! # Large deletes
+//!
+//! A delete writes a change for each key, and may exceed a transaction. Its request then commits only a *deferred*
+//! delete: the range, and the positions reserved for it. From then on the revision is decided. Further transactions carry
+//! it out, by whichever node leads, and other writes of etcd's keys wait. Readers see the revision before, as a read in
+//! the past, until the last part makes the new one visible. Only then does the client get its answer.
+//!
+//! | file | role |
+//! | --- | --- |
+//! | `request` | the messages between a node and the leader |
+//! | `writer` | the changes of one revision |
+//! | `txn` | `Txn`, and the single operations |
+//! | `leases` | grants, renewals, expiry |
+//! | `compaction` | when history is given up, and its removal |
+//! | `import` | the steps of an import, and the jump after a restore |
+
+mod compaction;
+mod import;
+mod leases;
+mod request;
+mod txn;
+mod writer;
+
+use std::time::Duration;
+
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
+use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
+use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use calamus_replication::layer::{Layer, LayerError, LayerTxn, LeaseClock};
+
+use self::compaction::Compactor;
+pub use self::compaction::Retention;
+pub(crate) use self::request::Command;
+pub use self::request::{Reply, Request};
+use self::writer::Writer;
+use crate::error::Refusal;
+use crate::store::{State, View};
+
+/// The most alarms that operators may raise.
+const MAX_ALARMS: usize = 64;
+
+/// etcd's keys and leases, as a [`Layer`]. It writes nothing until a client does.
+pub struct EtcdLayer {
+    /// The staged state.
+    cached: Option<State>,
+    clock: LeaseClock,
+    compactor: Compactor,
+    policy: (&'static str, &'static [u8]),
+}
+
+impl EtcdLayer {
+    /// `policy` is the tree and key under which the host stores its users; see [`Visitor::check`](crate::Visitor::check).
+    #[must_use]
+    pub fn new(retention: Option<Retention>, policy: (&'static str, &'static [u8])) -> Self {
+        Self { cached: None, clock: LeaseClock::default(), compactor: Compactor::new(retention), policy }
+    }
+
+    fn dispatch(&mut self, writer: &mut Writer<'_, '_>, command: Command) -> Result<Reply, LayerError> {
+        let mut reply = Reply::default();
+        if command.changes_keys() {
+            writer.state.check_usable()?;
+            if !writer.state.deferred.is_empty() {
+                return Err(Refusal::DELETING.into());
+            }
+        }
+        match command {
+            Command::Write(operation) => reply.response = Some(txn::run(writer, operation)?),
+            Command::Compact(revision) => compaction::compact(writer, revision)?,
+            Command::Grant(grant) => reply.lease = Some(leases::grant(writer, &mut self.clock, grant)?),
+            Command::Revoke(id) => leases::revoke(writer, &mut self.clock, id)?,
+            Command::Expire(id) => leases::expire(writer, &mut self.clock, id)?,
+            Command::Renew(id) => reply.lease = leases::renew(writer, &mut self.clock, id)?,
+            Command::Describe(asked) => reply.lease = leases::describe(writer, &mut self.clock, asked)?,
+            Command::ListLeases(()) => reply.leases = leases::list(writer, &mut self.clock)?,
+            Command::Continue(()) => writer.continue_deletes()?,
+            Command::Sweep(()) => compaction::sweep(writer)?,
+            Command::Import(step) => import::run(writer, &mut self.clock, step)?,
+            Command::Alarm(request) => reply.alarms = alarm(writer, request)?,
+            Command::Publish(mut member) => {
+                match member.client_ur_ls.pop() {
+                    Some(url) => writer.state.urls.insert(member.id, url),
+                    None => writer.state.urls.remove(&member.id),
+                };
+                writer.state.store(writer.txn)?;
+            }
+        }
+        Ok(reply)
+    }
+}
+
+impl Layer for EtcdLayer {
+    const NAME: &str = "etcd";
+    type Request = Request;
+    type Response = Reply;
+
+    fn run(&mut self, txn: &mut LayerTxn<'_>, Request { command, policy }: Request) -> Result<Reply, LayerError> {
+        let command = command.ok_or_else(|| LayerError::refused("the leader runs an older version; upgrade it"))?;
+        if let Some(checked) = policy
+            && txn.get(self.policy.0, self.policy.1)?.map_or(0, |entry| entry.version.0) != checked
+        {
+            return Err(Refusal::OLD_POLICY.into());
+        }
+        // An error leaves the cache empty.
+        let mut state = self.cached.take().map_or_else(|| State::read(&**txn), Ok)?;
+        let mut writer = Writer::new(txn, &mut state);
+        if writer.state.must_jump(writer.txn.timeline().0) {
+            if !matches!(command, Command::Continue(())) {
+                return Err(Refusal::DELETING.into());
+            }
+            import::jump_after_restore(&mut writer)?;
+        }
+        let reply = self.dispatch(&mut writer, command)?;
+        let is_deferred = writer.finish()?;
+        let revision = state.revision + i64::from(is_deferred);
+        self.cached = Some(state);
+        Ok(Reply { revision, is_deferred, ..reply })
+    }
+
+    fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
+        match State::read(state) {
+            // Damage is repaired once the node runs.
+            Ok(_) | Err(LayerError::Storage(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn lead(&mut self, _: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+        let leases = View::new(applied, 0, &[], false).leases()?;
+        self.clock.restart(now, leases.into_iter().map(|(id, _)| id.cast_unsigned()));
+        Ok(())
+    }
+
+    fn forget(&mut self) {
+        self.cached = None;
+    }
+
+    fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
+        let (state, view) = (State::read(applied)?, View::new(applied, 0, &[], false));
+        let mut chores = Vec::new();
+        if !state.deferred.is_empty() || state.must_jump(applied.view().superblock.timeline.0) {
+            chores.push(Command::Continue(()));
+        } else if state.format != 0 && state.check_usable().is_ok() {
+            let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
+            let due = self.clock.due(now, applied.txn_id(), ttl_of)?;
+            chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
+            chores.extend(self.compactor.due(&state, now).map(Command::Compact));
+            if view.first_change()?.is_some_and(|first| first.revision < state.oldest()) {
+                chores.push(Command::Sweep(()));
+            }
+        }
+        Ok(chores.into_iter().map(Request::from).collect())
+    }
+}
+
+/// Raises or clears an alarm, and returns it if that was possible.
+fn alarm(writer: &mut Writer<'_, '_>, request: AlarmRequest) -> Result<Vec<AlarmMember>, LayerError> {
+    let (alarm, alarms) =
+        (AlarmMember { member_id: request.member_id, alarm: request.alarm }, &mut writer.state.alarms);
+    match (request.action(), alarms.contains(&alarm)) {
+        (AlarmAction::Activate, true) => return Ok(vec![alarm]),
+        (AlarmAction::Activate, false) if alarms.len() >= MAX_ALARMS => return Err(Refusal::TOO_MANY_REQUESTS.into()),
+        (AlarmAction::Activate, false) if alarm.alarm() != AlarmType::None => alarms.push(alarm),
+        (AlarmAction::Deactivate, true) => alarms.retain(|other| *other != alarm),
+        _ => return Ok(Vec::new()),
+    }
+    writer.state.store(writer.txn)?;
+    Ok(vec![alarm])
+}

@@ -1,0 +1,213 @@
+//! The changes of one revision.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use calamus_engine::Batch;
+use calamus_proto::etcd::mvccpb::KeyValue;
+use calamus_replication::layer::{LayerError, LayerTxn};
+
+use crate::error::Refusal;
+use crate::span::{Span, after};
+use crate::store::layout::{leased, mark};
+use crate::store::{Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View};
+
+/// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a key may change three
+/// pages of its own.
+const PART_KEYS: usize = 500;
+const PART_BYTES: usize = 2 << 20;
+/// A transaction with more changes moves to a thread of its own.
+const SHORT_CHANGES: u32 = 64;
+/// The size of a response that passes through the leader, less some space for its framing.
+const RESPONSE_BYTES: usize = 15 << 20;
+
+pub(super) struct Writer<'a, 'b> {
+    pub txn: &'a mut LayerTxn<'b>,
+    pub state: &'a mut State,
+    /// What is left of the response, in bytes.
+    pub room: usize,
+    /// The positions that the new revision has used or reserved.
+    subs: u32,
+    deferred: Vec<Deferred>,
+    part: Part,
+}
+
+/// What a transaction has deleted so far.
+#[derive(Clone, Copy, Default)]
+struct Part {
+    keys: usize,
+    bytes: usize,
+}
+
+impl Part {
+    /// Counts a key, unless the part is full.
+    fn take(&mut self, key: &[u8], record: &Record) -> bool {
+        let has_room = self.keys < PART_KEYS && self.bytes < PART_BYTES;
+        if has_room {
+            *self = Part { keys: self.keys + 1, bytes: self.bytes + key.len() + record.bytes() };
+        }
+        has_room
+    }
+}
+
+impl<'a, 'b> Writer<'a, 'b> {
+    pub fn new(txn: &'a mut LayerTxn<'b>, state: &'a mut State) -> Self {
+        Writer { txn, state, room: RESPONSE_BYTES, subs: 0, deferred: Vec::new(), part: Part::default() }
+    }
+
+    /// The revision that the transaction sees now.
+    pub fn revision(&self) -> i64 {
+        self.state.revision + i64::from(self.subs > 0)
+    }
+
+    pub fn view(&self) -> View<'_, Batch> {
+        View::new(&**self.txn, self.revision(), &self.deferred, self.txn.may_take_long().is_err())
+    }
+
+    /// Takes the next `count` positions, and returns the first.
+    fn reserve(&mut self, count: usize) -> Result<Position, LayerError> {
+        let first = Position { revision: self.state.revision + 1, sub: self.subs };
+        self.subs =
+            u32::try_from(count).ok().and_then(|count| self.subs.checked_add(count)).ok_or(Refusal::TOO_LARGE)?;
+        if self.subs > SHORT_CHANGES {
+            self.txn.may_take_long()?;
+        }
+        Ok(first)
+    }
+
+    /// Writes a change to all trees.
+    pub fn record(&mut self, change: &Change) -> Result<(), LayerError> {
+        let (Change { at, key, new, previous }, (bytes, new_record)) = (change, change.encode());
+        match new {
+            Some(_) => self.txn.put(KEYS, key, &bytes[new_record])?,
+            None => drop(self.txn.delete(KEYS, key)?),
+        }
+        self.txn.put(LOG, &at.encode(), &bytes)?;
+        if change.has_mark() {
+            self.txn.put(MARKS, &mark(key, *at), &[])?;
+        }
+        let [before, now] = [previous, new].map(|record| record.as_ref().map_or(0, |record| record.lease));
+        if before != now && before != 0 {
+            self.txn.delete(LEASED, &leased(before, key))?;
+        }
+        if before != now && now != 0 {
+            self.txn.put(LEASED, &leased(now, key), &[])?;
+        }
+        Ok(())
+    }
+
+    /// `previous` is the key's newest record.
+    pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64, previous: Option<Record>) -> Result<(), LayerError> {
+        let at = self.reserve(1)?;
+        let (created, version) = previous.as_ref().map_or((at.revision, 0), |record| (record.created, record.version));
+        let new = Some(Record { value, created, at, version: version + 1, lease });
+        self.record(&Change { at, key, new, previous })
+    }
+
+    /// Deletes the keys of a span, now or later. Returns their number, and their pairs if `wants_pairs`.
+    pub fn delete(&mut self, span: Span, wants_pairs: bool) -> Result<(i64, Vec<KeyValue>), LayerError> {
+        let (mut part, mut room, mut found, mut fits) = (self.part, self.room, Vec::new(), true);
+        self.view().scan(&span, self.revision(), |key, record| {
+            fits &= part.take(&key, &record);
+            if wants_pairs {
+                room = room.checked_sub(key.len() + record.bytes() + 16).ok_or(Refusal::RESPONSE_TOO_LARGE)?;
+            }
+            found.push((key, record));
+            Ok(if fits || wants_pairs { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        self.room = room;
+        let pairs = found.iter().filter(|_| wants_pairs).map(|(key, record)| record.clone().into_pair(key.clone()));
+        let (pairs, mut count) = (pairs.collect(), found.len() as i64);
+        if fits {
+            self.part = part;
+            let first = self.reserve(found.len())?;
+            self.remove(first, found)?;
+        } else {
+            count = self.view().count(&span, self.revision())?;
+            let sub = self.reserve(count as usize)?.sub;
+            self.deferred.push(Deferred { start: span.start, end: span.end, lease: None, sub });
+        }
+        Ok((count, pairs))
+    }
+
+    /// Deletes the keys of a lease, now or later. Nothing else may be a part of this revision.
+    pub fn delete_leased(&mut self, lease: i64) -> Result<(), LayerError> {
+        let (found, is_whole) = self.leased_part(lease)?;
+        if is_whole {
+            let first = self.reserve(found.len())?;
+            return self.remove(first, found);
+        }
+        let sub = self.reserve(1)?.sub;
+        self.deferred.push(Deferred { lease: Some(lease), sub, ..Deferred::default() });
+        Ok(())
+    }
+
+    /// The first keys of a lease, and whether they are all.
+    fn leased_part(&self, lease: i64) -> Result<(Vec<(Bytes, Record)>, bool), LayerError> {
+        let (view, mut part, mut found) = (self.view(), Part::default(), Vec::new());
+        for key in view.leased_keys(lease, PART_KEYS + 1)? {
+            let record = view.stored(&key)?.ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;
+            if !part.take(&key, &record) {
+                return Ok((found, false));
+            }
+            found.push((key, record));
+        }
+        Ok((found, true))
+    }
+
+    fn remove(&mut self, first: Position, found: Vec<(Bytes, Record)>) -> Result<(), LayerError> {
+        for ((key, record), sub) in found.into_iter().zip(first.sub..) {
+            self.record(&Change { at: Position { sub, ..first }, key, new: None, previous: Some(record) })?;
+        }
+        Ok(())
+    }
+
+    /// Carries out the next part of the deferred deletes. The last part makes their revision visible.
+    pub fn continue_deletes(&mut self) -> Result<(), LayerError> {
+        let Some(delete) = self.state.deferred.first().cloned() else { return Ok(()) };
+        self.txn.may_take_long()?;
+        self.txn.frees_space();
+        let revision = self.state.revision + 1;
+        let (found, is_whole) = match delete.lease {
+            Some(lease) => self.leased_part(lease)?,
+            None => {
+                let (mut part, mut found, mut is_whole) = (Part::default(), Vec::new(), true);
+                self.view().scan(&delete.span(), revision, |key, record| {
+                    if delete.deletes(revision, &key, &record) {
+                        is_whole = part.take(&key, &record);
+                        found.extend(is_whole.then_some((key, record)));
+                    }
+                    Ok(if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+                })?;
+                (found, is_whole)
+            }
+        };
+        let rest = &mut self.state.deferred[0];
+        rest.sub += found.len() as u32;
+        if let Some((last, _)) = found.last() {
+            rest.start = after(last);
+        }
+        self.remove(Position { revision, sub: delete.sub }, found)?;
+        if is_whole {
+            self.state.deferred.remove(0);
+        }
+        if self.state.deferred.is_empty() {
+            self.state.revision = revision;
+        }
+        self.state.store(self.txn)
+    }
+
+    /// Ends the revision, if there is one. Returns whether a part of it is deferred.
+    pub fn finish(self) -> Result<bool, LayerError> {
+        let is_deferred = !self.deferred.is_empty();
+        if is_deferred {
+            self.state.deferred = self.deferred;
+        } else {
+            self.state.revision += i64::from(self.subs > 0);
+        }
+        if is_deferred || self.subs > 0 && self.state.format == 0 {
+            self.state.store(self.txn)?;
+        }
+        Ok(is_deferred)
+    }
+}

@@ -1,0 +1,53 @@
+//! etcd's v3 API on Calamus. `docs/operations/etcd.md` says how to use it, and what differs.
+//!
+//! [`EtcdLayer`] runs the writes on the leader. [`Etcd`] serves the calls on any node: it checks a request, sends a write
+//! to the layer, and answers reads and watches from its own copy of the trees. The [`Host`] supplies what is not about
+//! keys: who may do what, and changes of the membership. It also serves `Auth`, because the users are its own.
+//!
+//! A module depends only on the modules listed after it.
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`http`] | the JSON gateway and the v2 keys API, as clients of the gRPC services |
+//! | `services` | the gRPC services |
+//! | `watch` | watch streams, and the hub that feeds them |
+//! | `front`, `rights` | [`Etcd`]: snapshots, calls of the layer, retries; the rights that they need |
+//! | `layer` | writes, leases and compaction, on the leader |
+//! | `check` | what makes a request invalid |
+//! | `store` | the trees, and reading them at a revision |
+//! | [`snapshot`] | etcd's snapshot files |
+//! | `host`, `span`, `error` | the host's traits, key ranges, etcd's errors |
+
+mod check;
+mod error;
+mod front;
+mod host;
+pub mod http;
+mod layer;
+mod rights;
+mod services;
+pub mod snapshot;
+mod span;
+mod store;
+mod watch;
+
+use bytes::Bytes;
+
+pub use error::{Refusal, status_of};
+pub use front::{Etcd, Options};
+pub use host::{Host, MemberChange, Permit, Rights, Visitor};
+pub use layer::{EtcdLayer, Reply, Request, Retention};
+pub use span::Span;
+pub use store::KEYS;
+
+/// The version of etcd whose behaviour this follows. Clients parse it, and choose their features by it.
+pub const VERSION: &str = "3.6.0";
+
+/// What a client of Calamus' own API sees of an entry of `tree`. In [`KEYS`], that is the value without its revisions.
+#[must_use]
+pub fn value_of(tree: &str, mut stored: Bytes) -> Bytes {
+    if tree == KEYS {
+        stored.truncate(stored.len().saturating_sub(store::layout::TRAILER_BYTES));
+    }
+    stored
+}

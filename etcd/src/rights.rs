@@ -1,0 +1,51 @@
+//! Which rights each command needs.
+
+use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
+use calamus_proto::v1::Privilege;
+
+use crate::front::Etcd;
+use crate::host::Rights;
+use crate::layer::Command;
+use crate::span::Span;
+
+impl Etcd {
+    /// Whether a user with limited rights may run a command.
+    pub(crate) fn allows(&self, rights: &dyn Rights, command: &Command) -> bool {
+        match command {
+            Command::Write(operation) => {
+                operation.request.as_ref().is_some_and(|one| self.allows_operation(rights, one))
+            }
+            // It takes history from every user.
+            Command::Compact(_) => rights.writes(&Span::ALL),
+            Command::Revoke(id) => self.may_end_lease(rights, *id),
+            Command::Grant(_) | Command::Renew(_) | Command::Describe(_) | Command::ListLeases(()) => true,
+            Command::Alarm(_) => rights.has(Privilege::Membership),
+            Command::Import(_) => rights.has(Privilege::Users) && rights.writes(&Span::ALL),
+            Command::Expire(_) | Command::Continue(()) | Command::Sweep(()) | Command::Publish(_) => false,
+        }
+    }
+
+    /// Both branches count, so that the compares do not decide whether a transaction is allowed.
+    pub(crate) fn allows_operation(&self, rights: &dyn Rights, operation: &Operation) -> bool {
+        let changes =
+            |span: Span, returns_previous: bool| rights.writes(&span) && (!returns_previous || rights.reads(&span));
+        match operation {
+            Operation::RequestRange(range) => rights.reads(&Span::new(&range.key, &range.range_end)),
+            Operation::RequestPut(put) => {
+                changes(Span::key(&put.key), put.prev_kv) && (put.lease == 0 || self.may_end_lease(rights, put.lease))
+            }
+            Operation::RequestDeleteRange(delete) => changes(Span::new(&delete.key, &delete.range_end), delete.prev_kv),
+            Operation::RequestTxn(txn) => {
+                let mut operations = txn.success.iter().chain(&txn.failure).filter_map(|one| one.request.as_ref());
+                txn.compare.iter().all(|compare| rights.reads(&Span::new(&compare.key, &compare.range_end)))
+                    && operations.all(|operation| self.allows_operation(rights, operation))
+            }
+        }
+    }
+
+    /// Whether a user may write all keys of a lease.
+    fn may_end_lease(&self, rights: &dyn Rights, id: i64) -> bool {
+        let keys = || self.applied().ok()?.view(false).leased_keys(id, usize::MAX).ok();
+        rights.writes(&Span::ALL) || keys().is_some_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
+    }
+}

@@ -1,0 +1,202 @@
+//! `Cluster` and `Maintenance`.
+
+use calamus_engine::tree::page::PAGE_BYTES;
+use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
+use calamus_proto::etcd::etcdserverpb::cluster_server::Cluster;
+use calamus_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
+use calamus_proto::etcd::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeRequest,
+    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, Member, MemberAddRequest,
+    MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
+    MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, MoveLeaderRequest,
+    MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+};
+use calamus_proto::v1::{self, Privilege, TransferRequest};
+use futures::stream::BoxStream;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::pages::Pages;
+use super::{Answer, moving};
+use crate::VERSION;
+use crate::error::Refusal;
+use crate::front::Etcd;
+use crate::host::{MemberChange, Permit};
+use crate::layer::Command;
+
+#[tonic::async_trait]
+impl Cluster for Etcd {
+    async fn member_add(&self, _: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
+        Err(Status::unimplemented("a node of Calamus adds itself: start it with `calamus serve --etcd --join ADDRESS`"))
+    }
+
+    async fn member_update(&self, _: Request<MemberUpdateRequest>) -> Answer<MemberUpdateResponse> {
+        Err(Status::unimplemented("a node of Calamus announces its own address: restart it with --advertise"))
+    }
+
+    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Answer<MemberRemoveResponse> {
+        let (permit, MemberRemoveRequest { id }) = self.open(request).await?;
+        self.require(&permit, Privilege::Membership).await?;
+        let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
+        self.host().change_member(member.name, MemberChange::Remove).await?;
+        let members = self.members()?.into_iter().filter(|member| member.id != id).collect();
+        Ok(Response::new(MemberRemoveResponse { header: self.header(0), members }))
+    }
+
+    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Answer<MemberPromoteResponse> {
+        let (permit, MemberPromoteRequest { id }) = self.open(request).await?;
+        self.require(&permit, Privilege::Membership).await?;
+        let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
+        if member.voter {
+            return Err(Refusal::NOT_A_LEARNER.into());
+        }
+        self.host().change_member(member.name, MemberChange::Promote).await?;
+        self.require(&permit, Privilege::Membership).await?;
+        Ok(Response::new(MemberPromoteResponse { header: self.header(0), members: self.members()? }))
+    }
+
+    /// Needs no user, because clients look for the members before they sign in.
+    async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
+        if self.open(request).await?.1.linearizable {
+            self.snapshot(false).await?;
+        }
+        Ok(Response::new(MemberListResponse { header: self.header(0), members: self.members()? }))
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for Etcd {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
+        let (permit, request) = self.open(request).await?;
+        if request.action() != AlarmAction::Get {
+            let reply = self.call(&permit, Command::Alarm(request)).await?;
+            return Ok(Response::new(AlarmResponse { header: self.header(reply.revision), alarms: reply.alarms }));
+        }
+        self.node().read(v1::Consistency::Linearizable).await.map_err(crate::status_of)?;
+        let mut alarms = self.alarms()?;
+        alarms.retain(|alarm| request.alarm() == AlarmType::None || alarm.alarm == request.alarm);
+        Ok(Response::new(AlarmResponse { header: self.local_header()?, alarms }))
+    }
+
+    async fn status(&self, request: Request<StatusRequest>) -> Answer<StatusResponse> {
+        self.open(request).await?;
+        let status = self.node().status();
+        let leader = self.node().members().into_iter().find(|member| member.name == status.leader);
+        let alarms = self.alarms()?.into_iter();
+        let alarms = alarms.map(|alarm| format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name()));
+        let no_leader = leader.is_none().then(|| Status::from(Refusal::NO_LEADER).message().to_owned());
+        let bytes = |pages: u64| (pages * PAGE_BYTES as u64).cast_signed();
+        Ok(Response::new(StatusResponse {
+            header: self.local_header()?,
+            version: VERSION.to_owned(),
+            db_size: bytes(status.page_count),
+            leader: leader.map_or(0, |leader| leader.raft_id),
+            raft_index: status.committed.map_or(0, |position| position.index),
+            raft_term: status.term,
+            raft_applied_index: status.applied.map_or(0, |position| position.index),
+            errors: no_leader.into_iter().chain(alarms).collect(),
+            db_size_in_use: bytes(status.page_count.saturating_sub(status.free_pages)),
+            is_learner: !status.voter,
+            storage_version: VERSION.to_owned(),
+            ..StatusResponse::default()
+        }))
+    }
+
+    /// The engine compacts its file all the time.
+    async fn defragment(&self, request: Request<DefragmentRequest>) -> Answer<DefragmentResponse> {
+        self.open(request).await?.0.check(|rights| rights.has(Privilege::Membership))?;
+        Ok(Response::new(DefragmentResponse::default()))
+    }
+
+    async fn hash(&self, request: Request<HashRequest>) -> Answer<HashResponse> {
+        let HashKvResponse { header, hash, .. } = self.hash_keys(self.open(request).await?.0, 0).await?;
+        Ok(Response::new(HashResponse { header, hash }))
+    }
+
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashKvResponse> {
+        let (permit, HashKvRequest { revision }) = self.open(request).await?;
+        self.hash_keys(permit, revision).await.map(Response::new)
+    }
+
+    type SnapshotStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
+
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
+        moving::snapshot(self, self.open(request).await?.0).await.map(Response::new)
+    }
+
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {
+        let (permit, MoveLeaderRequest { target_id }) = self.open(request).await?;
+        self.require(&permit, Privilege::Membership).await?;
+        if !self.node().leads() {
+            return Err(Refusal::NOT_LEADER.into());
+        }
+        let to = self.member(target_id).filter(|member| member.voter).ok_or(Refusal::BAD_TRANSFEREE)?.name;
+        if to != self.node().engine().identity().name {
+            self.node()
+                .transfer(TransferRequest { to })
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        Ok(Response::new(MoveLeaderResponse::default()))
+    }
+
+    async fn downgrade(&self, _: Request<DowngradeRequest>) -> Answer<DowngradeResponse> {
+        Err(Status::unimplemented(
+            "this is Calamus; `calamus etcd export` writes a snapshot that etcd 3.4 to 3.6 restore",
+        ))
+    }
+}
+
+impl Etcd {
+    fn member(&self, id: u64) -> Option<v1::Member> {
+        self.node().members().into_iter().find(|member| member.raft_id == id)
+    }
+
+    pub(crate) fn members(&self) -> Result<Vec<Member>, Status> {
+        let urls = self.applied()?.state.urls;
+        let describe = |member: v1::Member| {
+            let own = format!("{}://{}", self.options().scheme, member.address);
+            let client_ur_ls = vec![urls.get(&member.raft_id).unwrap_or(&own).clone()];
+            Member {
+                id: member.raft_id,
+                name: member.name,
+                peer_ur_ls: vec![own],
+                client_ur_ls,
+                is_learner: !member.voter,
+            }
+        };
+        let mut members: Vec<_> = self.node().members().into_iter().map(describe).collect();
+        members.sort_by_key(|member| member.id);
+        Ok(members)
+    }
+
+    /// The alarms that operators have raised, and NOSPACE while this node's disk refuses growth.
+    pub(crate) fn alarms(&self) -> Result<Vec<AlarmMember>, Status> {
+        let mut alarms = self.applied()?.state.alarms;
+        let member_id = self.node().engine().identity().raft_id.0;
+        let no_space = AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
+        if self.node().engine().short_of_space(0).is_some() && !alarms.contains(&no_space) {
+            alarms.push(no_space);
+        }
+        Ok(alarms)
+    }
+
+    /// Hashes the keys of a revision, without their history.
+    async fn hash_keys(&self, permit: Permit, revision: i64) -> Result<HashKvResponse, Status> {
+        let (snapshot, etcd) = (Etcd::snapshot(self, true).await?, self.clone());
+        permit.check(|rights| rights.has(Privilege::Backup))?;
+        let (current, compact_revision) = (snapshot.state.revision, snapshot.state.oldest());
+        let hash_revision = if revision > 0 { revision } else { current };
+        let hash = self.on_thread(move || {
+            let (mut pages, mut hasher) = (Pages::all(snapshot, hash_revision), crc32fast::Hasher::new());
+            hasher.update(b"keys");
+            while !pages.is_done() {
+                for (key, record) in pages.next(&etcd)? {
+                    hasher.update(&record.into_pair(key).encode_length_delimited_to_vec());
+                }
+            }
+            Ok(hasher.finalize())
+        });
+        Ok(HashKvResponse { header: self.header(current), hash: hash.await?, compact_revision, hash_revision })
+    }
+}

@@ -1,0 +1,229 @@
+//! `KV` and `Watch`.
+
+use std::time::Duration;
+
+use calamus_proto::etcd::etcdserverpb::kv_server::Kv;
+use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
+use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
+use calamus_proto::etcd::etcdserverpb::response_op::Response as Done;
+use calamus_proto::etcd::etcdserverpb::watch_server::Watch;
+use calamus_proto::etcd::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    WatchRequest, WatchResponse,
+};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Answer;
+use super::pages::Pages;
+use crate::error::{Refusal, status_of};
+use crate::front::Etcd;
+use crate::host::Permit;
+use crate::layer::Command;
+use crate::span::Span;
+use crate::store::has_filter;
+use crate::{check, watch};
+
+/// The largest response of a read, as in etcd.
+const RESPONSE_BYTES: usize = i32::MAX as usize;
+/// How many writes of a transaction the audit log names.
+const AUDITED_WRITES: usize = 16;
+
+#[tonic::async_trait]
+impl Kv for Etcd {
+    async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
+        let (permit, request) = self.open(request).await?;
+        self.read_range(&permit, request).await.map(Response::new)
+    }
+
+    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Answer<Self::RangeStreamStream> {
+        let (permit, request) = self.open(request).await?;
+        check::range(&request)?;
+        if has_filter(&request)
+            || request.sort_target() != SortTarget::Key
+            || request.sort_order() == SortOrder::Descend
+        {
+            return Err(Status::unimplemented("RangeStream neither sorts nor filters; use Range"));
+        }
+        // The count fixes the revision, and checks it.
+        let counted = self.read_range(&permit, RangeRequest { count_only: true, ..request.clone() }).await?;
+        let revision =
+            Some(request.revision).filter(|given| *given > 0).or(counted.header.map(|header| header.revision));
+        let limit =
+            if request.count_only { 0 } else { Some(request.limit).filter(|limit| *limit > 0).unwrap_or(i64::MAX) };
+        let last = RangeResponse { more: !request.count_only && counted.count > limit, ..counted };
+        let pages = Pages::new(Span::new(&request.key, &request.range_end), revision.unwrap_or_default(), limit);
+        let (etcd, keys_only) = (self.clone(), request.keys_only);
+        let parts = futures::stream::try_unfold(Some(pages), move |pages| {
+            let (etcd, last) = (etcd.clone(), last.clone());
+            async move {
+                let Some(mut pages) = pages else { return Ok(None) };
+                let (page, pages) = etcd.clone().on_thread(move || Ok((pages.next(&etcd)?, pages))).await?;
+                let mut kvs: Vec<_> = page.into_iter().map(|(key, record)| record.into_pair(key)).collect();
+                kvs.iter_mut().filter(|_| keys_only).for_each(|pair| pair.value.clear());
+                let rest =
+                    if pages.is_done() { last } else { RangeResponse { header: last.header, ..Default::default() } };
+                let part = RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..rest }) };
+                Ok(Some((part, Some(pages).filter(|pages| !pages.is_done()))))
+            }
+        });
+        Ok(Response::new(parts.boxed()))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
+        let (permit, request) = self.open(request).await?;
+        match self.write(&permit, Operation::RequestPut(request)).await? {
+            (Done::ResponsePut(response), header) => Ok(Response::new(PutResponse { header, ..response })),
+            _ => Err(not_understood()),
+        }
+    }
+
+    async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Answer<DeleteRangeResponse> {
+        let (permit, request) = self.open(request).await?;
+        match self.write(&permit, Operation::RequestDeleteRange(request)).await? {
+            (Done::ResponseDeleteRange(response), header) => {
+                Ok(Response::new(DeleteRangeResponse { header, ..response }))
+            }
+            _ => Err(not_understood()),
+        }
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
+        let (permit, request) = self.open(request).await?;
+        self.run_txn(&permit, request).await.map(Response::new)
+    }
+
+    async fn compact(&self, request: Request<CompactionRequest>) -> Answer<CompactionResponse> {
+        let (permit, CompactionRequest { revision, physical }) = self.open(request).await?;
+        let mut record = permit.begin_record(|| format!("compact {revision}"));
+        let reply = self.call(&permit, Command::Compact(revision)).await;
+        record.end(&reply);
+        let header = self.header(reply?.revision);
+        let first = || self.applied()?.view(false).first_change().map_err(status_of);
+        while physical && first()?.is_some_and(|first| first.revision < revision) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(Response::new(CompactionResponse { header }))
+    }
+}
+
+#[tonic::async_trait]
+impl Watch for Etcd {
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Answer<Self::WatchStream> {
+        let (metadata, mut extensions, requests) = request.into_parts();
+        let requires_leader = self.check_leader(&metadata).await?;
+        Ok(Response::new(
+            watch::start(self, extensions.remove().unwrap_or_default(), requires_leader, requests.boxed()).boxed(),
+        ))
+    }
+}
+
+impl Etcd {
+    pub(super) async fn read_range(&self, permit: &Permit, request: RangeRequest) -> Result<RangeResponse, Status> {
+        check::range(&request)?;
+        let snapshot = self.snapshot(request.serializable).await?;
+        permit.check(|rights| rights.reads(&Span::new(&request.key, &request.range_end)))?;
+        snapshot.state.check_revision(request.revision)?;
+        let header = self.header(snapshot.state.revision);
+        let response =
+            self.read(snapshot, move |view, state| view.range(&request, state.revision, &mut { RESPONSE_BYTES }));
+        Ok(RangeResponse { header, ..response.await? })
+    }
+
+    pub(super) async fn run_txn(&self, permit: &Permit, txn: TxnRequest) -> Result<TxnResponse, Status> {
+        if txn.success.iter().chain(&txn.failure).all(|operation| range_of(operation).is_some()) {
+            return Box::pin(self.read_txn(permit, txn)).await;
+        }
+        match self.write(permit, Operation::RequestTxn(txn)).await? {
+            (Done::ResponseTxn(response), header) => Ok(TxnResponse { header, ..response }),
+            _ => Err(not_understood()),
+        }
+    }
+
+    /// Runs a transaction of ranges on this node.
+    async fn read_txn(&self, permit: &Permit, txn: TxnRequest) -> Result<TxnResponse, Status> {
+        let operation = Operation::RequestTxn(txn.clone());
+        check::operation(&operation, self.options().max_txn_ops)?;
+        let snapshot = self.snapshot(is_serializable(&txn)).await?;
+        permit.check(|rights| self.allows_operation(rights, &operation))?;
+        let header = self.header(snapshot.state.revision);
+        self.read(snapshot, move |view, state| {
+            let (succeeded, mut room) = (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
+            let mut responses = Vec::new();
+            for range in if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(range_of) {
+                state.check_revision(range.revision)?;
+                let header = Some(ResponseHeader { revision: state.revision, ..ResponseHeader::default() });
+                let response = RangeResponse { header, ..view.range(range, state.revision, &mut room)? };
+                responses.push(ResponseOp { response: Some(Done::ResponseRange(response)) });
+            }
+            Ok(TxnResponse { header, succeeded, responses })
+        })
+        .await
+    }
+
+    pub(super) async fn write(
+        &self,
+        permit: &Permit,
+        operation: Operation,
+    ) -> Result<(Done, Option<ResponseHeader>), Status> {
+        let (bytes, limit) = (operation.encoded_len(), self.options().max_request_bytes);
+        if bytes > limit + (512 << 10) {
+            let text = format!("grpc: received message larger than max ({bytes} vs. {})", limit + (512 << 10));
+            return Err(Status::resource_exhausted(text));
+        }
+        check::operation(&operation, self.options().max_txn_ops)?;
+        if bytes > limit {
+            return Err(Refusal::TOO_LARGE.into());
+        }
+        let mut record = permit.begin_record(|| describe(&operation));
+        let reply = self.call(permit, Command::Write(RequestOp { request: Some(operation) })).await;
+        record.end(&reply);
+        let reply = reply?;
+        Ok((reply.response.and_then(|done| done.response).ok_or_else(not_understood)?, self.header(reply.revision)))
+    }
+}
+
+fn range_of(operation: &RequestOp) -> Option<&RangeRequest> {
+    if let Some(Operation::RequestRange(range)) = &operation.request { Some(range) } else { None }
+}
+
+/// A transaction of compares alone is not, although etcd takes it so.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let mut ranges = txn.success.iter().chain(&txn.failure).filter_map(range_of).peekable();
+    ranges.peek().is_some() && ranges.all(|range| range.serializable)
+}
+
+/// The writes of an operation, without their values.
+fn describe(operation: &Operation) -> String {
+    fn collect(operation: &Operation, writes: &mut Vec<String>) {
+        match operation {
+            _ if writes.len() > AUDITED_WRITES => {}
+            Operation::RequestRange(_) => {}
+            _ if writes.len() == AUDITED_WRITES => writes.push("and more".to_owned()),
+            Operation::RequestPut(put) => writes.push(format!("put \"{}\"", put.key.escape_ascii())),
+            Operation::RequestDeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
+                writes.push(format!("delete \"{}\" \"{}\"", key.escape_ascii(), range_end.escape_ascii()));
+            }
+            Operation::RequestTxn(txn) => {
+                txn.success
+                    .iter()
+                    .chain(&txn.failure)
+                    .filter_map(|one| one.request.as_ref())
+                    .for_each(|one| collect(one, writes));
+            }
+        }
+    }
+    let mut writes = Vec::new();
+    collect(operation, &mut writes);
+    writes.join("; ")
+}
+
+fn not_understood() -> Status {
+    Status::internal("unexpected response of the leader; does it run another version?")
+}

@@ -1,0 +1,117 @@
+//! `Lease`.
+
+use calamus_proto::etcd::etcdserverpb::lease_server::Lease;
+use calamus_proto::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Answer;
+use crate::error::Refusal;
+use crate::front::Etcd;
+use crate::host::Permit;
+use crate::layer::Command;
+use crate::span::Span;
+
+/// The renewals of one stream that share a quorum round.
+const RENEWALS_AT_ONCE: usize = 256;
+
+#[tonic::async_trait]
+impl Lease for Etcd {
+    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
+        let (permit, request) = self.open(request).await?;
+        self.grant(&permit, request).await.map(Response::new)
+    }
+
+    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> Answer<LeaseRevokeResponse> {
+        let (permit, LeaseRevokeRequest { id }) = self.open(request).await?;
+        if !self.node().leads() && permit.check(|rights| rights.writes(&Span::ALL)).is_err() {
+            // The rights depend on the keys that the lease has now.
+            self.snapshot(false).await?;
+        }
+        let mut record = permit.begin_record(|| format!("revoke {id:x}"));
+        let reply = self.call(&permit, Command::Revoke(id)).await;
+        record.end(&reply);
+        Ok(Response::new(LeaseRevokeResponse { header: self.header(reply?.revision) }))
+    }
+
+    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> Answer<Self::LeaseKeepAliveStream> {
+        let (metadata, mut extensions, requests) = request.into_parts();
+        let (requires_leader, etcd) = (self.check_leader(&metadata).await?, self.clone());
+        let permit: Permit = extensions.remove().unwrap_or_default();
+        let renew = move |LeaseKeepAliveRequest { id }| {
+            let (etcd, permit) = (etcd.clone(), permit.clone());
+            async move {
+                let reply = etcd.call(&permit, Command::Renew(id)).await?;
+                Ok(LeaseKeepAliveResponse {
+                    header: etcd.header(reply.revision),
+                    id,
+                    ttl: reply.lease.map_or(0, |lease| lease.ttl),
+                })
+            }
+        };
+        let responses = requests.map_ok(renew).try_buffered(RENEWALS_AT_ONCE).boxed();
+        Ok(Response::new(self.until_stream_end(requires_leader, responses)))
+    }
+
+    async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> Answer<LeaseTimeToLiveResponse> {
+        let (permit, request) = self.open(request).await?;
+        let reply = self.call(&permit, Command::Describe(request)).await?;
+        let lease = reply.lease.unwrap_or(LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() });
+        permit.check(|rights| lease.keys.iter().all(|key| rights.reads(&Span::key(key))))?;
+        Ok(Response::new(LeaseTimeToLiveResponse { header: self.header(reply.revision), ..lease }))
+    }
+
+    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
+        let (permit, _) = self.open(request).await?;
+        let reply = self.call(&permit, Command::ListLeases(())).await?;
+        let leases = reply.leases.into_iter().map(|id| LeaseStatus { id }).collect();
+        Ok(Response::new(LeaseLeasesResponse { header: self.header(reply.revision), leases }))
+    }
+}
+
+impl Etcd {
+    pub(super) async fn grant(
+        &self,
+        permit: &Permit,
+        request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, Status> {
+        let grant = || self.call(permit, Command::Grant(request));
+        let reply = match grant().await {
+            // At worst this leaves a lease without keys, which expires.
+            Err(status) if request.id == 0 && Refusal::LEADER_FAILED.is(&status) => grant().await?,
+            reply => reply?,
+        };
+        let lease = reply.lease.unwrap_or_default();
+        Ok(LeaseGrantResponse {
+            header: self.header(reply.revision),
+            id: lease.id,
+            ttl: lease.ttl,
+            error: String::new(),
+        })
+    }
+
+    /// Passes a stream on until [`Self::stream_end`], and then fails.
+    pub(super) fn until_stream_end<T: Send + 'static>(
+        &self,
+        requires_leader: bool,
+        mut stream: BoxStream<'static, Result<T, Status>>,
+    ) -> BoxStream<'static, Result<T, Status>> {
+        let etcd = self.clone();
+        let mut end = futures::stream::once(async move { Err(etcd.stream_end(requires_leader).await) }).boxed().fuse();
+        futures::stream::poll_fn(move |cx| match stream.poll_next_unpin(cx) {
+            std::task::Poll::Pending => end.poll_next_unpin(cx),
+            ready => ready,
+        })
+        .boxed()
+    }
+}

@@ -1,0 +1,120 @@
+//! Moving in and out: `Import`, and the file of `Maintenance.Snapshot`.
+
+use std::fs::File;
+use std::io::{BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
+
+use bytes::Bytes;
+use calamus_proto::etcd::etcdserverpb::SnapshotResponse;
+use calamus_proto::etcd::importpb::import_server::Import;
+use calamus_proto::etcd::importpb::import_step::Step;
+use calamus_proto::etcd::importpb::{Accounts, ImportStep, ImportStepResponse, Lease, Version};
+use calamus_proto::v1::Privilege;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::Answer;
+use super::pages::Pages;
+use crate::VERSION;
+use crate::error::status_of;
+use crate::front::{Etcd, Snapshot};
+use crate::host::Permit;
+use crate::layer::Command;
+use crate::snapshot::{Contents, SnapshotWriter};
+
+const BLOB_BYTES: u64 = 256 << 10;
+/// The SHA-256 at the end of the file, which etcd sends as a message of its own.
+const HASH_BYTES: u64 = 32;
+
+#[tonic::async_trait]
+impl Import for Etcd {
+    /// Only the first step needs a right. The others need the import's random id, because the users change in between.
+    async fn step(&self, request: Request<ImportStep>) -> Answer<ImportStepResponse> {
+        let (permit, mut step) = self.open(request).await?;
+        let permit = if matches!(step.step, Some(Step::Begin(_))) { permit } else { Permit::default() };
+        let accounts =
+            if let Some(Step::Accounts(accounts)) = &mut step.step { Some(std::mem::take(accounts)) } else { None };
+        let revision = self.call(&permit, Command::Import(step)).await?.revision;
+        if let Some(accounts) = accounts {
+            self.host().import_accounts(accounts).await?;
+        }
+        Ok(Response::new(ImportStepResponse { revision }))
+    }
+}
+
+/// Builds a file of the newest revision, without history, and streams it.
+pub(super) async fn snapshot(
+    etcd: &Etcd,
+    permit: Permit,
+) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
+    let snapshot = match etcd.node().reaches_quorum().await {
+        true => Etcd::snapshot(etcd, false).await?,
+        // An operator needs it most when the quorum is lost.
+        false => Etcd::snapshot(etcd, true).await?,
+    };
+    permit.check(|rights| rights.has(Privilege::Backup))?;
+    let (accounts, builder) = (etcd.host().accounts()?, etcd.clone());
+    let file = etcd.on_thread(move || build(&builder, snapshot, accounts)).await?;
+    let (left, etcd) = (file.metadata().map_err(scratch_failed)?.len(), etcd.clone());
+    let blobs = futures::stream::try_unfold((file, left), move |(mut file, left)| {
+        let etcd = etcd.clone();
+        async move {
+            let bytes = if left > HASH_BYTES { BLOB_BYTES.min(left - HASH_BYTES) } else { left };
+            let read = move || {
+                let mut blob = vec![0; bytes as usize];
+                file.read_exact(&mut blob).map_err(scratch_failed)?;
+                let remaining_bytes = (left - bytes).saturating_sub(HASH_BYTES);
+                let response =
+                    SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: VERSION.to_owned() };
+                Ok((bytes > 0).then_some((response, (file, left - bytes))))
+            };
+            etcd.on_thread(read).await
+        }
+    });
+    Ok(blobs.boxed())
+}
+
+/// etcd's file is ordered by revision, and the tree by key. So the versions go to a scratch file, and only their places
+/// are sorted in memory: 32 bytes a key.
+fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, Status> {
+    let scratch = || tempfile::tempfile_in(&etcd.options().scratch).map_err(scratch_failed);
+    let revision = snapshot.state.revision;
+    let mut leases = snapshot.view(false).leases().map_err(status_of)?;
+    // A lease whose keys are being deleted still holds them at this revision. It expires after the restore.
+    leases.extend(snapshot.state.deferred.iter().filter_map(|delete| Some((delete.lease?, 1))));
+    let leases = leases.into_iter().map(|(id, ttl_seconds)| Lease { id, ttl_seconds }).collect();
+
+    let (mut pages, mut unsorted) = (Pages::all(snapshot, revision), BufWriter::new(scratch()?));
+    let (mut places, mut end) = (Vec::new(), 0);
+    while !pages.is_done() {
+        for (key, record) in pages.next(etcd)? {
+            let at = record.at;
+            let bytes = Version { sub: at.sub, deleted: false, kv: Some(record.into_pair(key)) }.encode_to_vec();
+            unsorted.write_all(&bytes).map_err(scratch_failed)?;
+            places.push((at, end, bytes.len()));
+            end += bytes.len() as u64;
+        }
+    }
+    drop(pages);
+    places.sort_unstable();
+
+    let mut writer = SnapshotWriter::new(scratch()?);
+    let write = || {
+        let unsorted = unsorted.into_inner()?;
+        for (_, offset, length) in places {
+            let mut bytes = vec![0; length];
+            unsorted.read_exact_at(&mut bytes, offset)?;
+            writer.push(&Version::decode(Bytes::from(bytes))?)?;
+        }
+        writer.finish(&Contents { revision, compacted: revision, leases, accounts })
+    };
+    write().map_err(scratch_failed)
+}
+
+fn scratch_failed(error: std::io::Error) -> Status {
+    Status::internal(format!(
+        "the snapshot cannot be built in the node's directory: {error}; free space there, or ask another node"
+    ))
+}

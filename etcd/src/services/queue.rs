@@ -1,0 +1,231 @@
+//! `Lock` and `Election`: a queue of ordinary keys, `NAME/LEASE`, in the order of their creation. The first one owns.
+//!
+//! Clients that build the same queue from `KV` and `Watch` take part in it.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use calamus_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
+use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
+use calamus_proto::etcd::etcdserverpb::response_op::Response as Done;
+use calamus_proto::etcd::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
+    TxnRequest, TxnResponse,
+};
+use calamus_proto::etcd::mvccpb::KeyValue;
+use calamus_proto::etcd::v3electionpb::election_server::Election;
+use calamus_proto::etcd::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
+    ResignRequest, ResignResponse,
+};
+use calamus_proto::etcd::v3lockpb::lock_server::Lock;
+use calamus_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use tonic::{Request, Response, Status};
+
+use super::Answer;
+use crate::error::Refusal;
+use crate::front::Etcd;
+use crate::host::Permit;
+use crate::span::Span;
+use crate::watch::changes_of;
+
+/// The time to live of the lease that a contender without one gets, in seconds. Nothing renews it.
+const DEFAULT_TTL: i64 = 60;
+
+#[tonic::async_trait]
+impl Lock for Etcd {
+    async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
+        let (permit, LockRequest { name, lease }) = self.open(request).await?;
+        let (place, header) = self.acquire(permit, name, lease, None).await?;
+        Ok(Response::new(LockResponse { header, key: place.key }))
+    }
+
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Answer<UnlockResponse> {
+        let (permit, UnlockRequest { key }) = self.open(request).await?;
+        Ok(Response::new(UnlockResponse { header: self.write(&permit, delete(key)).await?.1 }))
+    }
+}
+
+#[tonic::async_trait]
+impl Election for Etcd {
+    async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
+        let (permit, CampaignRequest { name, lease, value }) = self.open(request).await?;
+        let (place, header) = self.acquire(permit, name, lease, Some(value)).await?;
+        Ok(Response::new(CampaignResponse { header, leader: Some(place) }))
+    }
+
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Answer<ProclaimResponse> {
+        let (permit, ProclaimRequest { leader, value }) = self.open(request).await?;
+        let place = leader.ok_or_else(no_leader_key)?;
+        match self.if_created(&permit, &place, put(&place, value), None).await? {
+            TxnResponse { succeeded: true, header, .. } => Ok(Response::new(ProclaimResponse { header })),
+            _ => Err(Status::unknown("election: not leader")),
+        }
+    }
+
+    async fn leader(&self, request: Request<LeaderRequest>) -> Answer<LeaderResponse> {
+        let (permit, LeaderRequest { name }) = self.open(request).await?;
+        let RangeResponse { header, mut kvs, .. } = self.read_range(&permit, first(&name, 0)).await?;
+        let kv = kvs.pop().ok_or_else(|| Status::unknown("election: no leader"))?;
+        Ok(Response::new(LeaderResponse { header, kv: Some(kv) }))
+    }
+
+    type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
+
+    async fn observe(&self, request: Request<LeaderRequest>) -> Answer<Self::ObserveStream> {
+        let (permit, LeaderRequest { name }) = self.open(request).await?;
+        let now = self.read_range(&permit, first(&name, 0)).await?.header.unwrap_or_default().revision;
+        let later = changes_of(self, &Span::below(&name), now + 1).map_ok(|events| {
+            futures::stream::iter(events.into_iter().filter_map(|event| Some(Ok::<_, Status>(event.kv?.mod_revision))))
+        });
+        let (etcd, revisions) = (self.clone(), futures::stream::iter([Ok(now)]).chain(later.try_flatten()));
+        let leaders = revisions.and_then(move |revision| {
+            let (etcd, permit, name) = (etcd.clone(), permit.clone(), name.clone());
+            async move { Ok((etcd.header(revision), etcd.leader_at(&permit, &name, revision).await?)) }
+        });
+        let mut shown = 0;
+        let changed = tokio_stream::StreamExt::filter_map(leaders, move |leader| match leader {
+            Ok((header, Some(kv))) if std::mem::replace(&mut shown, kv.mod_revision) != kv.mod_revision => {
+                Some(Ok(LeaderResponse { header, kv: Some(kv) }))
+            }
+            Ok(_) => None,
+            Err(status) => Some(Err(status)),
+        });
+        Ok(Response::new(changed.boxed()))
+    }
+
+    async fn resign(&self, request: Request<ResignRequest>) -> Answer<ResignResponse> {
+        let (permit, ResignRequest { leader }) = self.open(request).await?;
+        let place = leader.ok_or_else(no_leader_key)?;
+        let header = self.if_created(&permit, &place, delete(place.key.clone()), None).await?.header;
+        Ok(Response::new(ResignResponse { header }))
+    }
+}
+
+impl Etcd {
+    /// Joins the queue, and waits until this contender is the first.
+    async fn acquire(
+        &self,
+        permit: Permit,
+        name: Bytes,
+        mut lease: i64,
+        value: Option<Bytes>,
+    ) -> Result<(LeaderKey, Option<ResponseHeader>), Status> {
+        if lease == 0 {
+            lease = self.grant(&permit, LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id;
+        }
+        let sign = if lease < 0 { "-" } else { "" };
+        let key = [&name[..], format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
+        let mut place = LeaderKey { name, key, rev: 0, lease };
+        let get = Operation::RequestRange(RangeRequest { key: place.key.clone(), ..RangeRequest::default() });
+        let create = put(&place, value.clone().unwrap_or_default());
+        let enter = || self.if_created(&permit, &place, create.clone(), Some(get.clone()));
+        let mut entered = match enter().await {
+            // The compare makes a second try harmless.
+            Err(status) if Refusal::LEADER_FAILED.is(&status) => enter().await?,
+            entered => entered?,
+        };
+        let existing = match entered.responses.pop().and_then(|done| done.response) {
+            Some(Done::ResponseRange(mut range)) => range.kvs.pop(),
+            _ => None,
+        };
+        place.rev = existing.as_ref().map_or(entered.header.unwrap_or_default().revision, |pair| pair.create_revision);
+        // A contender that had its key before may own the lock through another call.
+        let mut leave = Leave(existing.is_none().then(|| (self.clone(), permit.clone(), place.clone())));
+        if let Some(value) = value.filter(|value| existing.is_some_and(|pair| pair.value != value)) {
+            self.if_created(&permit, &place, put(&place, value), None).await?;
+        }
+        loop {
+            let last_before = RangeRequest {
+                sort_order: SortOrder::Descend.into(),
+                max_create_revision: place.rev - 1,
+                ..first(&place.name, 0)
+            };
+            let look = self.if_created(&permit, &place, Operation::RequestRange(last_before), None);
+            let TxnResponse { header, mut responses, .. } = look.await?;
+            let Some(Done::ResponseRange(mut before)) = responses.pop().and_then(|done| done.response) else {
+                return Err(Status::unknown("mutex: session is expired"));
+            };
+            let Some(before) = before.kvs.pop() else {
+                leave.0 = None;
+                return Ok((place, header));
+            };
+            let from = header.unwrap_or_default().revision + 1;
+            let [before, own] = [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
+            // An end of either stream, by a compaction, is also a reason to look again.
+            let (mut before, mut own) = (pin!(before), pin!(own));
+            futures::future::select(before.next(), own.next()).await.factor_first().0.transpose()?;
+        }
+    }
+
+    /// Runs `then` if the key of `place` was created at its revision, which is 0 for a missing key.
+    async fn if_created(
+        &self,
+        permit: &Permit,
+        place: &LeaderKey,
+        then: Operation,
+        otherwise: Option<Operation>,
+    ) -> Result<TxnResponse, Status> {
+        let target_union = Some(TargetUnion::CreateRevision(place.rev));
+        let compare = Compare {
+            target: CompareTarget::Create.into(),
+            key: place.key.clone(),
+            target_union,
+            ..Default::default()
+        };
+        let [success, failure] =
+            [Some(then), otherwise].map(|one| one.into_iter().map(|one| RequestOp { request: Some(one) }).collect());
+        self.run_txn(permit, TxnRequest { compare: vec![compare], success, failure }).await
+    }
+
+    async fn leader_at(&self, permit: &Permit, name: &[u8], revision: i64) -> Result<Option<KeyValue>, Status> {
+        let at = |revision| self.read_range(permit, RangeRequest { serializable: true, ..first(name, revision) });
+        match at(revision).await {
+            // A later change follows in the stream, or else the newest leader is the same.
+            Err(status) if Refusal::COMPACTED.is(&status) => Ok(at(0).await?.kvs.pop()),
+            found => Ok(found?.kvs.pop()),
+        }
+    }
+}
+
+/// Takes a contender out of the queue if its call fails, or if its client leaves.
+struct Leave(Option<(Etcd, Permit, LeaderKey)>);
+
+impl Drop for Leave {
+    fn drop(&mut self) {
+        if let (Some((etcd, permit, place)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            // If this fails too, the key ends with its lease.
+            runtime.spawn(async move { etcd.if_created(&permit, &place, delete(place.key.clone()), None).await });
+        }
+    }
+}
+
+/// Reads the first contender.
+fn first(name: &[u8], revision: i64) -> RangeRequest {
+    let span = Span::below(name);
+    let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
+    RangeRequest {
+        range_end: span.range_end(),
+        key: span.start,
+        limit: 1,
+        revision,
+        sort_order,
+        sort_target,
+        ..Default::default()
+    }
+}
+
+fn put(place: &LeaderKey, value: Bytes) -> Operation {
+    Operation::RequestPut(PutRequest { key: place.key.clone(), value, lease: place.lease, ..PutRequest::default() })
+}
+
+fn delete(key: Bytes) -> Operation {
+    Operation::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+}
+
+fn no_leader_key() -> Status {
+    Status::unknown("\"leader\" field must be provided")
+}

@@ -1,0 +1,180 @@
+//! The bytes of records, changes and marks. All numbers are big endian.
+//!
+//! ```text
+//! position   revision 8 | sub 4
+//! record     value | create revision 8 | position 12 | version 8 | lease 8
+//! change     flags 1 | key length 2 | new record's length 4 | key | new record | previous record
+//! mark       key, with 00 as 00 FF | 00 01 | position
+//! ```
+//!
+//! A missing record has length 0. The only flag, 1, says that the change has a mark.
+
+use bytes::{Buf, BufMut, Bytes};
+use calamus_engine::MAX_KEY_BYTES;
+use calamus_proto::etcd::mvccpb::event::EventType;
+use calamus_proto::etcd::mvccpb::{Event, KeyValue};
+use calamus_replication::layer::LayerError;
+
+use super::{KEYS, LOG, MARKS};
+
+/// The bytes of a record that follow its value.
+pub(crate) const TRAILER_BYTES: usize = 36;
+const CHANGE_HEADER_BYTES: usize = 7;
+/// Of a key's versions, one in so many has a mark.
+const MARK_EVERY: i64 = 32;
+
+/// Whether the marks of a key fit the engine's keys. Zero bytes count twice.
+pub(crate) fn key_fits(key: &[u8]) -> bool {
+    const LONGEST: usize = MAX_KEY_BYTES - 16;
+    key.len() <= LONGEST / 2 || key.len() + key.iter().filter(|byte| **byte == 0).count() <= LONGEST
+}
+
+/// The place of a change in the history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    pub revision: i64,
+    /// The number of the change within its revision.
+    pub sub: u32,
+}
+
+impl Position {
+    pub fn start_of(revision: i64) -> Position {
+        Position { revision, sub: 0 }
+    }
+
+    pub fn encode(self) -> [u8; 12] {
+        let mut bytes = [0; 12];
+        bytes[..8].copy_from_slice(&self.revision.to_be_bytes());
+        bytes[8..].copy_from_slice(&self.sub.to_be_bytes());
+        bytes
+    }
+
+    pub fn decode(mut bytes: &[u8]) -> Result<Position, LayerError> {
+        if bytes.len() != 12 {
+            return Err(LayerError::unreadable(LOG, "a position is not 12 bytes long"));
+        }
+        Ok(Position { revision: bytes.get_i64(), sub: bytes.get_u32() })
+    }
+}
+
+/// One version of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub value: Bytes,
+    pub created: i64,
+    pub at: Position,
+    pub version: i64,
+    pub lease: i64,
+}
+
+impl Record {
+    pub fn bytes(&self) -> usize {
+        self.value.len() + TRAILER_BYTES
+    }
+
+    fn encode(&self, to: &mut Vec<u8>) {
+        to.put_slice(&self.value);
+        to.put_i64(self.created);
+        to.put_slice(&self.at.encode());
+        to.put_i64(self.version);
+        to.put_i64(self.lease);
+    }
+
+    pub fn decode(mut value: Bytes) -> Result<Record, LayerError> {
+        let end = value.len().checked_sub(TRAILER_BYTES);
+        let end = end.ok_or_else(|| LayerError::unreadable(KEYS, "a record is too short"))?;
+        let mut trailer = &value[end..];
+        let (created, at) = (trailer.get_i64(), Position { revision: trailer.get_i64(), sub: trailer.get_u32() });
+        let (version, lease) = (trailer.get_i64(), trailer.get_i64());
+        value.truncate(end);
+        Ok(Record { value, created, at, version, lease })
+    }
+
+    pub fn into_pair(self, key: Bytes) -> KeyValue {
+        let Record { value, created, at, version, lease } = self;
+        KeyValue { key, create_revision: created, mod_revision: at.revision, version, value, lease }
+    }
+}
+
+/// A put, or a delete if it has no new record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub at: Position,
+    pub key: Bytes,
+    pub new: Option<Record>,
+    pub previous: Option<Record>,
+}
+
+impl Change {
+    pub fn bytes(&self) -> usize {
+        CHANGE_HEADER_BYTES + self.key.len() + self.new.iter().chain(&self.previous).map(Record::bytes).sum::<usize>()
+    }
+
+    pub fn has_mark(&self) -> bool {
+        self.new.as_ref().is_none_or(|new| new.version % MARK_EVERY == 0)
+    }
+
+    /// Returns the bytes, and the place of the new record in them.
+    pub fn encode(&self) -> (Vec<u8>, std::ops::Range<usize>) {
+        let (mut to, new_bytes) = (Vec::with_capacity(self.bytes()), self.new.as_ref().map_or(0, Record::bytes));
+        to.put_u8(self.has_mark().into());
+        to.put_u16(u16::try_from(self.key.len()).expect("the key fits"));
+        to.put_u32(u32::try_from(new_bytes).expect("a value fits a message"));
+        to.put_slice(&self.key);
+        let new = to.len()..to.len() + new_bytes;
+        self.new.iter().chain(&self.previous).for_each(|record| record.encode(&mut to));
+        (to, new)
+    }
+
+    pub fn decode(at: Position, mut bytes: Bytes) -> Result<Change, LayerError> {
+        let short = || LayerError::unreadable(LOG, "a change is too short");
+        let mut header = bytes.get(1..CHANGE_HEADER_BYTES).ok_or_else(short)?;
+        let (key_bytes, new_bytes) = (usize::from(header.get_u16()), header.get_u32() as usize);
+        bytes.advance(CHANGE_HEADER_BYTES);
+        if bytes.len() < key_bytes + new_bytes {
+            return Err(short());
+        }
+        let record = |bytes: Bytes| (!bytes.is_empty()).then(|| Record::decode(bytes)).transpose();
+        let (key, new) = (bytes.split_to(key_bytes), bytes.split_to(new_bytes));
+        Ok(Change { at, key, new: record(new)?, previous: record(bytes)? })
+    }
+
+    pub fn to_event(&self, with_previous: bool) -> Event {
+        let pair = |record: &Record| record.clone().into_pair(self.key.clone());
+        let deleted = || KeyValue { key: self.key.clone(), mod_revision: self.at.revision, ..KeyValue::default() };
+        Event {
+            r#type: if self.new.is_some() { EventType::Put } else { EventType::Delete }.into(),
+            kv: Some(self.new.as_ref().map_or_else(deleted, pair)),
+            prev_kv: self.previous.as_ref().filter(|_| with_previous).map(pair),
+        }
+    }
+}
+
+/// Marks sort by key, and then by position.
+pub(crate) fn mark(key: &[u8], at: Position) -> Vec<u8> {
+    let mut mark = Vec::with_capacity(key.len() + 16);
+    for byte in key {
+        mark.push(*byte);
+        mark.extend((*byte == 0).then_some(0xFF));
+    }
+    mark.put_slice(&[0, 1]);
+    mark.put_slice(&at.encode());
+    mark
+}
+
+pub(crate) fn decode_mark(mark: &[u8]) -> Result<(Bytes, Position), LayerError> {
+    let end = mark.len().checked_sub(14).ok_or_else(|| LayerError::unreadable(MARKS, "a mark is too short"))?;
+    let (mut key, mut escaped) = (Vec::with_capacity(end), mark[..end].iter());
+    while let Some(byte) = escaped.next() {
+        key.push(*byte);
+        if *byte == 0 {
+            escaped.next();
+        }
+    }
+    Ok((key.into(), Position::decode(&mark[end + 2..])?))
+}
+
+/// The entry of `$etcd.leased`.
+pub(crate) fn leased(lease: i64, key: &[u8]) -> Vec<u8> {
+    [&lease.to_be_bytes(), key].concat()
+}

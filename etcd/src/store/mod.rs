@@ -1,0 +1,41 @@
+//! etcd's keys and their history, in trees. Decision 0022 has the alternatives.
+//!
+//! | tree | key | value |
+//! | --- | --- | --- |
+//! | `$etcd` | the key | its newest [`Record`] |
+//! | `$etcd.log` | a [`Position`] | a [`Change`]: the key, its new record, and its previous one |
+//! | `$etcd.marks` | the escaped key, and a position | nothing: each delete, and each 32nd version |
+//! | `$etcd.leases` | a lease id | its time to live, in seconds |
+//! | `$etcd.leased` | a lease id, and a key | nothing |
+//! | `$etcd.state` | `state` | the [`State`] |
+//!
+//! - **A put** changes one entry of `$etcd` and appends to the log.
+//! - **A watch** reads the log. Each change holds all that an event needs.
+//! - **A read in the past** starts at the key's first mark after that revision, or else at its newest record, and follows
+//!   the previous records. That takes at most 32 steps, and needs only changes *after* that revision.
+//! - **Compaction** therefore only cuts off the beginning of the log, with its marks.
+//!
+//! | file | role |
+//! | --- | --- |
+//! | `layout` | the bytes of records, changes and marks |
+//! | `state` | the current revision, and work that is under way |
+//! | `view` | the keys at a revision, in a snapshot or in a transaction |
+//! | `range` | etcd's `Range` and `Compare` on a view |
+
+pub(crate) mod layout;
+mod range;
+mod state;
+mod view;
+
+pub(crate) use layout::{Change, Position, Record};
+pub(crate) use range::has_filter;
+pub(crate) use state::{Deferred, State};
+pub(crate) use view::{Trees, View};
+
+/// The tree with the newest value of each key. Clients of Calamus' own API may read it; see [`value_of`](crate::value_of).
+pub const KEYS: &str = "$etcd";
+pub(crate) const LOG: &str = "$etcd.log";
+pub(crate) const MARKS: &str = "$etcd.marks";
+pub(crate) const LEASES: &str = "$etcd.leases";
+pub(crate) const LEASED: &str = "$etcd.leased";
+pub(crate) const STATE: &str = "$etcd.state";

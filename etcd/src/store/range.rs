@@ -1,0 +1,133 @@
+//! etcd's `Range` and `Compare` on a view.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+
+use calamus_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
+use calamus_proto::etcd::etcdserverpb::{Compare, RangeRequest, RangeResponse};
+use calamus_proto::etcd::mvccpb::KeyValue;
+use calamus_replication::layer::LayerError;
+
+use super::{Record, Trees, View};
+use crate::error::Refusal;
+use crate::span::Span;
+
+impl<T: Trees> View<'_, T> {
+    /// Answers a request whose revision is checked, without a header. `room` is what is left of the response, in bytes.
+    pub fn range(&self, request: &RangeRequest, current: i64, room: &mut usize) -> Result<RangeResponse, LayerError> {
+        let span = Span::new(&request.key, &request.range_end);
+        let revision = if request.revision > 0 { request.revision } else { current };
+        if request.count_only {
+            return Ok(RangeResponse { count: self.count(&span, revision)?, ..RangeResponse::default() });
+        }
+        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        if limit < usize::MAX && !span.is_one_key() {
+            // It will probably have to count.
+            self.may_take_long()?;
+        }
+        let (target, order) = (request.sort_target(), request.sort_order());
+        let is_sorted = target != SortTarget::Key || order == SortOrder::Descend;
+        // Without an order and a filter, etcd sorts only the keys that the limit has let through, and one more.
+        let reads_all = is_sorted && (order != SortOrder::None || has_filter(request));
+        let sort = |pairs: &mut Vec<KeyValue>| {
+            pairs.sort_by(|a, b| if order == SortOrder::Descend { by(target, b, a) } else { by(target, a, b) });
+        };
+
+        let (mut kvs, mut seen, mut bytes, mut is_whole) = (Vec::new(), 0, 0, true);
+        self.scan(&span, revision, |key, mut record| {
+            seen += 1;
+            if passes(request, &record) {
+                if request.keys_only && target != SortTarget::Value {
+                    record.value = bytes::Bytes::new();
+                }
+                kvs.push(record.into_pair(key));
+                bytes += kvs.last().map_or(0, size);
+            }
+            if kvs.len() > limit && !reads_all {
+                is_whole = false;
+                return Ok(ControlFlow::Break(()));
+            }
+            if kvs.len() / 2 > limit {
+                sort(&mut kvs);
+                kvs.truncate(limit + 1);
+                bytes = kvs.iter().map(size).sum();
+            }
+            if bytes > *room { Err(Refusal::RESPONSE_TOO_LARGE.into()) } else { Ok(ControlFlow::Continue(())) }
+        })?;
+        if is_sorted {
+            sort(&mut kvs);
+        }
+        let more = kvs.len() > limit;
+        kvs.truncate(limit);
+        kvs.iter_mut().filter(|_| request.keys_only).for_each(|pair| pair.value.clear());
+        *room = room.saturating_sub(kvs.iter().map(size).sum());
+        Ok(RangeResponse { header: None, kvs, more, count: if is_whole { seen } else { self.count(&span, revision)? } })
+    }
+
+    /// Whether all compares hold at `revision`.
+    pub fn all_hold(&self, compares: &[Compare], revision: i64) -> Result<bool, LayerError> {
+        for compare in compares {
+            let mut holds = None;
+            self.scan(&Span::new(&compare.key, &compare.range_end), revision, |_, record| {
+                let goes_on = *holds.insert(satisfies(compare, &record));
+                Ok(if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            })?;
+            // A missing key has zeros, but no value.
+            let missing = || compare.target != CompareTarget::Value as i32 && satisfies(compare, &Record::default());
+            if !holds.unwrap_or_else(missing) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// About the encoded size, in bytes.
+fn size(pair: &KeyValue) -> usize {
+    pair.key.len() + pair.value.len() + 48
+}
+
+fn by(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
+    match target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    }
+}
+
+pub(crate) fn has_filter(request: &RangeRequest) -> bool {
+    [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision]
+        != [0; 4]
+}
+
+fn passes(request: &RangeRequest, record: &Record) -> bool {
+    let within = |revision: i64, least: i64, most: i64| revision >= least && (most == 0 || revision <= most);
+    within(record.at.revision, request.min_mod_revision, request.max_mod_revision)
+        && within(record.created, request.min_create_revision, request.max_create_revision)
+}
+
+/// An operand of another kind than the target counts as zero, or as empty.
+fn satisfies(compare: &Compare, record: &Record) -> bool {
+    let ordering = match (CompareTarget::try_from(compare.target), &compare.target_union) {
+        (Ok(CompareTarget::Value), Some(TargetUnion::Value(value))) => record.value.cmp(value),
+        (Ok(CompareTarget::Value), _) => record.value.len().cmp(&0),
+        (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => record.version.cmp(version),
+        (Ok(CompareTarget::Version), _) => record.version.cmp(&0),
+        (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(created))) => record.created.cmp(created),
+        (Ok(CompareTarget::Create), _) => record.created.cmp(&0),
+        (Ok(CompareTarget::Mod), Some(TargetUnion::ModRevision(revision))) => record.at.revision.cmp(revision),
+        (Ok(CompareTarget::Mod), _) => record.at.revision.cmp(&0),
+        (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(lease))) => record.lease.cmp(lease),
+        (Ok(CompareTarget::Lease), _) => record.lease.cmp(&0),
+        (Err(_), _) => Ordering::Equal,
+    };
+    CompareResult::try_from(compare.result).map_or(true, |result| match result {
+        CompareResult::Equal => ordering.is_eq(),
+        CompareResult::NotEqual => ordering.is_ne(),
+        CompareResult::Greater => ordering.is_gt(),
+        CompareResult::Less => ordering.is_lt(),
+    })
+}

@@ -1,0 +1,130 @@
+//! The current revision, and work that is under way.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmType};
+use calamus_replication::layer::{LayerError, LayerTxn};
+use prost::Message;
+
+use super::{LOG, Position, Record, STATE, Trees};
+use crate::error::Refusal;
+use crate::span::Span;
+
+const KEY: &[u8] = b"state";
+const FORMAT: u32 = 1;
+
+/// What is true of the whole store. An ordinary write does not store it, because the log has the revision.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct State {
+    /// 0 until the state is first stored.
+    #[prost(uint32, tag = "1")]
+    pub format: u32,
+    /// The newest revision that readers see.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// No revision below this one may be read.
+    #[prost(int64, optional, tag = "3")]
+    pub compacted: Option<i64>,
+    /// The timeline on which it was stored. It differs from the database's after a restore.
+    #[prost(fixed64, tag = "4")]
+    pub timeline: u64,
+    /// The id of an unfinished import.
+    #[prost(fixed64, optional, tag = "5")]
+    pub importing: Option<u64>,
+    /// The deletes that the next revision still lacks. That revision is decided, and nothing else is written before it.
+    #[prost(message, repeated, tag = "6")]
+    pub deferred: Vec<Deferred>,
+    /// The alarms that an operator has raised.
+    #[prost(message, repeated, tag = "7")]
+    pub alarms: Vec<AlarmMember>,
+    /// The URLs of the members that have a port of their own for etcd's clients.
+    #[prost(btree_map = "fixed64, string", tag = "8")]
+    pub urls: BTreeMap<u64, String>,
+    /// The id of the import that has finished, so that its last step can be sent again.
+    #[prost(fixed64, optional, tag = "9")]
+    pub imported: Option<u64>,
+}
+
+/// A delete that is too large for one transaction of Calamus.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Deferred {
+    /// The keys that are left. For a lease, its remaining keys.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub end: Option<Bytes>,
+    #[prost(int64, optional, tag = "3")]
+    pub lease: Option<i64>,
+    /// The next of the positions that are reserved for it.
+    #[prost(uint32, tag = "4")]
+    pub sub: u32,
+}
+
+impl Deferred {
+    pub fn span(&self) -> Span {
+        Span { start: self.start.clone(), end: self.end.clone() }
+    }
+
+    /// Whether it deletes this record as a part of `revision`.
+    pub fn deletes(&self, revision: i64, key: &[u8], record: &Record) -> bool {
+        let is_inside = self.start[..] <= *key && self.end.as_ref().is_none_or(|end| *key < end[..]);
+        is_inside && record.at < Position { revision, sub: self.sub }
+    }
+}
+
+impl State {
+    pub fn read(trees: &impl Trees) -> Result<State, LayerError> {
+        let Some(bytes) = trees.value(STATE, KEY)? else { return Ok(State { revision: 1, ..State::default() }) };
+        let mut state = State::decode(bytes).map_err(|error| LayerError::unreadable(STATE, error))?;
+        if state.format != FORMAT {
+            return Err(LayerError::unreadable(STATE, format_args!("it has format {}", state.format)));
+        }
+        if state.deferred.is_empty()
+            && let Some(mut log) = trees.cursor(LOG)?
+            && log.last()?
+        {
+            state.revision = state.revision.max(Position::decode(log.key())?.revision);
+        }
+        Ok(state)
+    }
+
+    pub fn store(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+        if self.format == 0 {
+            (self.format, self.timeline) = (FORMAT, txn.timeline().0);
+        }
+        txn.put(STATE, KEY, &self.encode_to_vec())
+    }
+
+    /// Whether the database was restored from a backup, and the revision has not jumped yet.
+    pub fn must_jump(&self, timeline: u64) -> bool {
+        self.format != 0 && self.timeline != timeline && self.importing.is_none()
+    }
+
+    /// The oldest revision that may be read; -1 before the first compaction, as etcd reports it.
+    pub fn oldest(&self) -> i64 {
+        self.compacted.unwrap_or(-1)
+    }
+
+    /// Checks the revision of a read. Zero and below mean the newest.
+    pub fn check_revision(&self, revision: i64) -> Result<(), Refusal> {
+        match revision {
+            _ if revision > self.revision => Err(Refusal::FUTURE),
+            1.. if revision < self.oldest() => Err(Refusal::COMPACTED),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails while the keys may not be used.
+    pub fn check_usable(&self) -> Result<(), Refusal> {
+        match self.importing {
+            Some(_) => Err(Refusal::IMPORTING),
+            None if self.has_alarm(AlarmType::Corrupt) => Err(Refusal::CORRUPT),
+            None => Ok(()),
+        }
+    }
+
+    pub fn has_alarm(&self, kind: AlarmType) -> bool {
+        self.alarms.iter().any(|alarm| alarm.alarm() == kind)
+    }
+}

@@ -1,0 +1,275 @@
+//! The keys at a revision, in a snapshot or in a transaction.
+
+use std::cell::Cell;
+use std::ops::{Bound, ControlFlow};
+
+use bytes::Bytes;
+use calamus_engine::tree::btree::PageSource;
+use calamus_engine::txn::BatchPages;
+use calamus_engine::{Batch, Cursor, ReadTxn};
+use calamus_replication::layer::LayerError;
+
+use super::layout::{decode_mark, leased, mark};
+use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record};
+use crate::span::{Span, after};
+
+/// How much a view reads on a thread that it shares with other tasks. An entry counts as 1 KiB, or its size.
+const SHORT_BYTES: usize = 512 << 10;
+
+/// What snapshots and transactions have in common. A missing tree is empty.
+pub(crate) trait Trees {
+    type Pages: PageSource;
+    fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, Self::Pages>>, LayerError>;
+    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError>;
+    fn count(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<u64, LayerError>;
+}
+
+impl Trees for ReadTxn {
+    type Pages = ReadTxn;
+
+    fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, ReadTxn>>, LayerError> {
+        Ok(ReadTxn::cursor(self, tree)?)
+    }
+
+    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
+        Ok(self.get(tree, key)?.map(|entry| entry.value.to_vec()).transpose()?.map(Bytes::from))
+    }
+
+    fn count(&self, tree: &str, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> Result<u64, LayerError> {
+        Ok(self.count_range(tree, start, end)?.unwrap_or(0))
+    }
+}
+
+impl Trees for Batch {
+    type Pages = BatchPages;
+
+    fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, BatchPages>>, LayerError> {
+        Ok(Batch::cursor(self, tree)?)
+    }
+
+    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
+        Ok(self.get(tree, key)?.map(|entry| entry.value.to_vec()).transpose()?.map(Bytes::from))
+    }
+
+    fn count(&self, tree: &str, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> Result<u64, LayerError> {
+        Ok(if self.tree_exists(tree)? { self.count_range(tree, start, end)? } else { 0 })
+    }
+}
+
+/// A reader of keys, changes and leases. It fails with [`LayerError::TakesLong`] if it is short and reads too much.
+pub(crate) struct View<'a, T> {
+    trees: &'a T,
+    /// The revision of the newest change in the trees. It may be incomplete.
+    newest: i64,
+    /// The deletes that the open transaction has deferred. Its later operations must not see their keys.
+    deferred: &'a [Deferred],
+    /// What a short view may still read.
+    short_bytes: Cell<Option<usize>>,
+}
+
+/// Whether to go on with the next key.
+pub(crate) type Flow = Result<ControlFlow<()>, LayerError>;
+
+impl<'a, T: Trees> View<'a, T> {
+    pub fn new(trees: &'a T, newest: i64, deferred: &'a [Deferred], is_short: bool) -> Self {
+        View { trees, newest, deferred, short_bytes: Cell::new(is_short.then_some(SHORT_BYTES)) }
+    }
+
+    /// Fails if the view is short.
+    pub fn may_take_long(&self) -> Result<(), LayerError> {
+        self.short_bytes.get().map_or(Ok(()), |_| Err(LayerError::TakesLong))
+    }
+
+    fn spend(&self, bytes: usize) -> Result<(), LayerError> {
+        if let Some(left) = self.short_bytes.get() {
+            self.short_bytes.set(Some(left.checked_sub(bytes.max(1024)).ok_or(LayerError::TakesLong)?));
+        }
+        Ok(())
+    }
+
+    fn copy(&self, cursor: &Cursor<'_, T::Pages>) -> Result<Bytes, LayerError> {
+        let value = cursor.value();
+        self.spend(value.len())?;
+        Ok(value.to_vec()?.into())
+    }
+
+    /// The newest record of a key, even if a deferred delete will remove it.
+    pub fn stored(&self, key: &[u8]) -> Result<Option<Record>, LayerError> {
+        let record = self.trees.value(KEYS, key)?.map(Record::decode).transpose()?;
+        self.spend(record.as_ref().map_or(0, Record::bytes))?;
+        Ok(record)
+    }
+
+    pub fn is_deferred(&self, key: &[u8], record: &Record) -> bool {
+        self.deferred.iter().any(|delete| delete.deletes(self.newest, key, record))
+    }
+
+    /// Visits the keys that existed at `revision`, in order.
+    pub fn scan(
+        &self,
+        span: &Span,
+        revision: i64,
+        mut visit: impl FnMut(Bytes, Record) -> Flow,
+    ) -> Result<(), LayerError> {
+        if span.is_empty() {
+            return Ok(());
+        }
+        if revision < self.newest {
+            return self.scan_past(span, revision, &mut visit);
+        }
+        if span.is_one_key() {
+            let record = self.stored(&span.start)?.filter(|record| !self.is_deferred(&span.start, record));
+            return record.map_or(Ok(()), |record| visit(span.start.clone(), record).map(drop));
+        }
+        let Some(mut keys) = self.trees.cursor(KEYS)? else { return Ok(()) };
+        let mut found = keys.seek(&span.start)?;
+        while found && span.contains(keys.key()) {
+            let record = Record::decode(self.copy(&keys)?)?;
+            if !self.is_deferred(keys.key(), &record) && visit(Bytes::copy_from_slice(keys.key()), record)?.is_break() {
+                break;
+            }
+            found = keys.next()?;
+        }
+        Ok(())
+    }
+
+    /// Merges the keys that exist now with those that have a mark after `revision`. Any other key did not exist then.
+    fn scan_past(
+        &self,
+        span: &Span,
+        revision: i64,
+        visit: &mut dyn FnMut(Bytes, Record) -> Flow,
+    ) -> Result<(), LayerError> {
+        let Some(mut keys) = self.trees.cursor(KEYS)? else { return Ok(()) };
+        let mut found = keys.seek(&span.start)?;
+        let mut marked = self.next_marked(span, span.start.clone(), revision)?;
+        loop {
+            let existing = (found && span.contains(keys.key())).then(|| Bytes::copy_from_slice(keys.key()));
+            let Some(key) = existing.iter().chain(marked.iter().map(|(key, _)| key)).min().cloned() else {
+                return Ok(());
+            };
+            let mut record = match marked.take_if(|(marked, _)| *marked == key) {
+                Some((_, at)) => {
+                    marked = self.next_marked(span, after(&key), revision)?;
+                    self.change(at)?.previous
+                }
+                None => Some(Record::decode(self.copy(&keys)?)?),
+            };
+            if existing.as_ref() == Some(&key) {
+                found = keys.next()?;
+            }
+            while let Some(later) = record.as_ref().filter(|record| record.at.revision > revision) {
+                record = self.change(later.at)?.previous;
+            }
+            if let Some(record) = record
+                && visit(key, record)?.is_break()
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The first key of `span`, from `key` on, that has a mark after `revision`, and the first such mark.
+    fn next_marked(&self, span: &Span, mut key: Bytes, revision: i64) -> Result<Option<(Bytes, Position)>, LayerError> {
+        let Some(mut marks) = self.trees.cursor(MARKS)? else { return Ok(None) };
+        while marks.seek(&mark(&key, Position::start_of(revision + 1)))? {
+            self.spend(0)?;
+            let at;
+            (key, at) = decode_mark(marks.key())?;
+            if !span.contains(&key) {
+                break;
+            }
+            if at.revision > revision {
+                return Ok(Some((key, at)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn change(&self, at: Position) -> Result<Change, LayerError> {
+        let missing = || LayerError::unreadable(LOG, format_args!("it lacks a change of revision {}", at.revision));
+        let bytes = self.trees.value(LOG, &at.encode())?.ok_or_else(missing)?;
+        self.spend(bytes.len())?;
+        Change::decode(at, bytes)
+    }
+
+    /// Counts the keys that existed at `revision`.
+    pub fn count(&self, span: &Span, revision: i64) -> Result<i64, LayerError> {
+        if span.is_empty() {
+            return Ok(0);
+        }
+        if self.deferred.is_empty() && !span.is_one_key() {
+            self.may_take_long()?;
+            let mut count = self.trees.count(KEYS, span.bounds())? as i64;
+            // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats reading every key.
+            if self.newest - revision <= count {
+                self.changes(Position::start_of(revision + 1), |change| {
+                    if span.contains(&change.key) {
+                        count += i64::from(change.previous.is_some()) - i64::from(change.new.is_some());
+                    }
+                    Ok(ControlFlow::Continue(()))
+                })?;
+                return Ok(count);
+            }
+        }
+        let mut count = 0;
+        self.scan(span, revision, |_, _| {
+            count += 1;
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(count)
+    }
+
+    /// Visits the changes from a position on, in order.
+    pub fn changes(&self, from: Position, mut visit: impl FnMut(Change) -> Flow) -> Result<(), LayerError> {
+        let Some(mut log) = self.trees.cursor(LOG)? else { return Ok(()) };
+        let mut found = log.seek(&from.encode())?;
+        while found && visit(Change::decode(Position::decode(log.key())?, self.copy(&log)?)?)?.is_continue() {
+            found = log.next()?;
+        }
+        Ok(())
+    }
+
+    /// The oldest change that compaction has not removed yet.
+    pub fn first_change(&self) -> Result<Option<Position>, LayerError> {
+        let Some(mut log) = self.trees.cursor(LOG)? else { return Ok(None) };
+        log.first()?.then(|| Position::decode(log.key())).transpose()
+    }
+
+    /// The time to live of a lease, in seconds.
+    pub fn lease(&self, id: i64) -> Result<Option<i64>, LayerError> {
+        self.trees.value(LEASES, &id.to_be_bytes())?.map(|ttl| number(&ttl)).transpose()
+    }
+
+    /// All leases, with their times to live.
+    pub fn leases(&self) -> Result<Vec<(i64, i64)>, LayerError> {
+        let mut all = Vec::new();
+        let Some(mut leases) = self.trees.cursor(LEASES)? else { return Ok(all) };
+        let mut found = leases.first()?;
+        while found {
+            all.push((number(leases.key())?, number(&self.copy(&leases)?)?));
+            found = leases.next()?;
+        }
+        Ok(all)
+    }
+
+    /// The first `limit` keys of a lease, in order.
+    pub fn leased_keys(&self, id: i64, limit: usize) -> Result<Vec<Bytes>, LayerError> {
+        let (prefix, mut keys) = (leased(id, &[]), Vec::new());
+        let Some(mut entries) = self.trees.cursor(LEASED)? else { return Ok(keys) };
+        let mut found = entries.seek(&prefix)?;
+        while found
+            && keys.len() < limit
+            && let Some(key) = entries.key().strip_prefix(&prefix[..])
+        {
+            self.spend(0)?;
+            keys.push(Bytes::copy_from_slice(key));
+            found = entries.next()?;
+        }
+        Ok(keys)
+    }
+}
+
+fn number(bytes: &[u8]) -> Result<i64, LayerError> {
+    bytes.try_into().map(i64::from_be_bytes).map_err(|error| LayerError::unreadable(LEASES, error))
+}

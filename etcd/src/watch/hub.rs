@@ -1,0 +1,245 @@
+//! Reads each new change once, and hands it to the watchers that have caught up.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use calamus_engine::ReadTxn;
+use calamus_replication::layer::LayerError;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tonic::Status;
+
+use crate::front::Etcd;
+use crate::span::Span;
+use crate::store::{Change, Position, State, View};
+
+/// What the hub reads at once. A revision of four times that is not held in memory: its watchers read it themselves.
+const READ_BYTES: usize = 1 << 20;
+/// A stream whose mailbox holds this much gets no more.
+const MAILBOX_BYTES: usize = 4 << 20;
+
+/// Identifies a watcher within the node. Its `watch_id` may be used again.
+pub(super) type Token = u64;
+
+pub(super) enum Mail {
+    /// The matching changes of one or more whole revisions.
+    Changes(Vec<Arc<Change>>),
+    /// The watcher has left the hub, and needs this revision next.
+    Behind(i64),
+}
+
+#[derive(Default)]
+pub(super) struct Mailbox {
+    /// With their size in bytes.
+    mail: Mutex<(Vec<(Token, Mail)>, usize)>,
+    pub arrived: Notify,
+}
+
+impl Mailbox {
+    pub fn take(&self) -> Vec<(Token, Mail)> {
+        std::mem::take(&mut *self.mail.lock()).0
+    }
+
+    /// Returns `false`, and keeps nothing, if there is no room for `bytes`.
+    fn put(&self, token: Token, mail: Mail, bytes: usize) -> bool {
+        let (all, held) = &mut *self.mail.lock();
+        let has_room = bytes == 0 || *held < MAILBOX_BYTES;
+        if has_room {
+            all.push((token, mail));
+            *held += bytes;
+            self.arrived.notify_one();
+        }
+        has_room
+    }
+}
+
+struct Joined {
+    span: Span,
+    /// It needs no earlier revision.
+    from: i64,
+    mailbox: Arc<Mailbox>,
+}
+
+#[derive(Default)]
+struct Watchers {
+    /// The next change to read. It has a meaning only while there are watchers.
+    next: Position,
+    all: HashMap<Token, Joined>,
+    by_key: HashMap<Bytes, Vec<Token>>,
+    by_range: Vec<(Token, Span)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Hub {
+    watchers: Mutex<Watchers>,
+    /// Signals that `next` has changed.
+    moved: watch::Sender<()>,
+    first_joined: Notify,
+    tokens: AtomicU64,
+    count: AtomicUsize,
+}
+
+/// The result of reading the log.
+enum Read {
+    /// Whole revisions, or a part of a large one, and the position after them.
+    Changes { changes: Vec<Change>, next: Position, is_part: bool },
+    /// The log no longer has the position, or cannot be read.
+    Gap,
+}
+
+impl Hub {
+    pub(super) fn new_watcher(&self) -> Token {
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.tokens.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(super) fn end_watcher(&self, token: Token) {
+        self.count.fetch_sub(1, Ordering::Relaxed);
+        self.watchers.lock().remove(token);
+    }
+
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Takes over a watcher that needs the revision `from` next, unless the hub has begun that. `seen` is the revision of
+    /// a snapshot, and is below `from`.
+    pub(super) fn join(&self, token: Token, span: &Span, (seen, from): (i64, i64), mailbox: &Arc<Mailbox>) -> bool {
+        let mut watchers = self.watchers.lock();
+        if watchers.all.is_empty() {
+            watchers.next = Position::start_of(seen + 1);
+            self.first_joined.notify_one();
+        }
+        if watchers.next > Position::start_of(from) {
+            return false;
+        }
+        if span.is_one_key() {
+            watchers.by_key.entry(span.start.clone()).or_default().push(token);
+        } else {
+            watchers.by_range.push((token, span.clone()));
+        }
+        watchers.all.insert(token, Joined { span: span.clone(), from, mailbox: mailbox.clone() });
+        true
+    }
+
+    /// Empties a mailbox. With that mail, its joined watchers have all changes up to the returned revision.
+    pub(super) fn settle(&self, mailbox: &Mailbox) -> (Vec<(Token, Mail)>, i64) {
+        let watchers = self.watchers.lock();
+        (mailbox.take(), watchers.next.revision - 1)
+    }
+
+    pub(super) fn moved(&self) -> watch::Receiver<()> {
+        self.moved.subscribe()
+    }
+
+    pub async fn run(&self, etcd: &Etcd) -> Infallible {
+        let mut applied = etcd.node().applied();
+        loop {
+            applied.mark_unchanged();
+            let next =
+                Some(self.watchers.lock()).filter(|watchers| !watchers.all.is_empty()).map(|watchers| watchers.next);
+            let Some(next) = next else {
+                self.first_joined.notified().await;
+                continue;
+            };
+            match read_new(etcd, next).await {
+                Ok(Some(read)) => {
+                    self.hand_out(next, read);
+                    tokio::task::yield_now().await;
+                }
+                Ok(None) => tokio::select! {
+                    () = self.first_joined.notified() => {}
+                    Ok(()) = applied.changed() => {}
+                },
+                // Each watcher meets the error itself, and reports it.
+                Err(_) => {
+                    self.hand_out(next, Read::Gap);
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+
+    fn hand_out(&self, from: Position, read: Read) {
+        let watchers = &mut *self.watchers.lock();
+        // All may have left meanwhile, and another may have joined.
+        if watchers.next != from {
+            return;
+        }
+        let Read::Changes { changes, next, is_part } = read else {
+            let all: Vec<Token> = watchers.all.keys().copied().collect();
+            return all.into_iter().for_each(|token| watchers.dismiss(token, from.revision));
+        };
+        let mut matches: HashMap<Token, Vec<Arc<Change>>> = HashMap::new();
+        for change in changes.into_iter().map(Arc::new) {
+            let ranges = watchers.by_range.iter().filter(|(_, span)| span.contains(&change.key));
+            for token in watchers.by_key.get(&change.key).into_iter().flatten().chain(ranges.map(|(token, _)| token)) {
+                if watchers.all[token].from <= change.at.revision {
+                    matches.entry(*token).or_default().push(change.clone());
+                }
+            }
+        }
+        for (token, changes) in matches {
+            let bytes = changes.iter().map(|change| change.bytes() + 64).sum();
+            if is_part || !watchers.all[&token].mailbox.put(token, Mail::Changes(changes), bytes) {
+                watchers.dismiss(token, from.revision);
+            }
+        }
+        watchers.next = next;
+        self.moved.send_replace(());
+    }
+}
+
+impl Watchers {
+    fn remove(&mut self, token: Token) -> Option<Joined> {
+        let joined = self.all.remove(&token)?;
+        match self.by_key.get_mut(&joined.span.start).filter(|_| joined.span.is_one_key()) {
+            Some(tokens) if tokens.len() > 1 => tokens.retain(|other| *other != token),
+            Some(_) => drop(self.by_key.remove(&joined.span.start)),
+            None => self.by_range.retain(|(other, _)| *other != token),
+        }
+        Some(joined)
+    }
+
+    fn dismiss(&mut self, token: Token, revision: i64) {
+        if let Some(joined) = self.remove(token) {
+            joined.mailbox.put(token, Mail::Behind(revision.max(joined.from)), 0);
+        }
+    }
+}
+
+async fn read_new(etcd: &Etcd, from: Position) -> Result<Option<Read>, Status> {
+    let snapshot = etcd.applied()?;
+    if snapshot.state.revision < from.revision || snapshot.state.importing.is_some() {
+        return Ok(None);
+    }
+    etcd.read(snapshot, move |view, state| read(view, state, from)).await.map(Some)
+}
+
+fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read, LayerError> {
+    // A watcher that has kept up is not compacted, as long as the sweep has left its changes.
+    if from.revision < state.oldest() && view.change(from).is_err() {
+        return Ok(Read::Gap);
+    }
+    let (mut changes, mut bytes, mut next) = (Vec::<Change>::new(), 0, Position::start_of(state.revision + 1));
+    view.changes(from, |change| {
+        let is_full = if change.at.sub == 0 { bytes >= READ_BYTES || from.sub > 0 } else { bytes >= 4 * READ_BYTES };
+        if is_full || change.at.revision > state.revision {
+            next = next.min(change.at);
+            return Ok(ControlFlow::Break(()));
+        }
+        bytes += change.bytes() + 64;
+        changes.push(change);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    if next.sub > 0 && next.revision > from.revision {
+        next.sub = 0;
+        changes.retain(|change| change.at < next);
+    }
+    Ok(Read::Changes { changes, next, is_part: from.sub > 0 || next.sub > 0 })
+}

@@ -1,0 +1,63 @@
+//! The flags for etcd's API.
+
+use calamus_etcd::Retention;
+use clap::builder::FalseyValueParser;
+use clap::{Args, value_parser};
+
+use super::Endpoint;
+
+const DEFAULT_PROGRESS_MS: u32 = 5000;
+const DEFAULT_REQUEST_KIB: u32 = 1536;
+const DEFAULT_TXN_OPS: u32 = 128;
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "etcd's API")]
+pub(crate) struct EtcdConfig {
+    /// Serve etcd's v3 API, by gRPC and JSON, on the node's own port. See docs/operations/etcd.md.
+    #[arg(long, env = "CALAMUS_ETCD", value_parser = FalseyValueParser::new())]
+    pub etcd: bool,
+    /// As --etcd, and also at this address, which serves nothing else of Calamus' API.
+    #[arg(long, env = "CALAMUS_ETCD_LISTEN", value_name = "HOST:PORT")]
+    pub etcd_listen: Option<Endpoint>,
+    /// The address that the member list gives to etcd's clients. Default: the advertised host, with the port of
+    /// --etcd-listen if there is one.
+    #[arg(long, env = "CALAMUS_ETCD_ADVERTISE", value_name = "HOST:PORT")]
+    pub etcd_advertise: Option<Endpoint>,
+    /// As --etcd, and also the part of the v2 API that Patroni's driver `etcd` needs.
+    #[arg(long, env = "CALAMUS_ETCD_V2", value_parser = FalseyValueParser::new())]
+    pub etcd_v2: bool,
+    /// While this node leads, compact the history to this age or length, such as 1h or 10000revisions. Default: only
+    /// when a client asks.
+    #[arg(long, env = "CALAMUS_ETCD_RETENTION", value_name = "LIMIT")]
+    pub etcd_retention: Option<Retention>,
+    /// The interval of progress notifications for idle watchers that ask for them, in milliseconds.
+    #[arg(long, env = "CALAMUS_ETCD_PROGRESS_MS", default_value_t = DEFAULT_PROGRESS_MS, value_parser = value_parser!(u32).range(100..), value_name = "MS")]
+    pub etcd_progress_ms: u32,
+    /// The largest request, in KiB.
+    #[arg(long, env = "CALAMUS_ETCD_REQUEST_KIB", default_value_t = DEFAULT_REQUEST_KIB, value_parser = value_parser!(u32).range(1..=4000), value_name = "KIB")]
+    pub etcd_request_kib: u32,
+    /// The most compares, and operations in each branch, of a transaction.
+    #[arg(long, env = "CALAMUS_ETCD_TXN_OPS", default_value_t = DEFAULT_TXN_OPS, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]
+    pub etcd_txn_ops: u32,
+}
+
+impl Default for EtcdConfig {
+    fn default() -> EtcdConfig {
+        EtcdConfig {
+            etcd: false,
+            etcd_listen: None,
+            etcd_advertise: None,
+            etcd_v2: false,
+            etcd_retention: None,
+            etcd_progress_ms: DEFAULT_PROGRESS_MS,
+            etcd_request_kib: DEFAULT_REQUEST_KIB,
+            etcd_txn_ops: DEFAULT_TXN_OPS,
+        }
+    }
+}
+
+impl EtcdConfig {
+    pub fn is_on(&self) -> bool {
+        self.etcd || self.etcd_listen.is_some() || self.etcd_v2
+    }
+}

@@ -1,0 +1,171 @@
+//! etcd's users, roles and permissions as those of Calamus.
+//!
+//! A permission is a grant on the tree `$etcd`. etcd's role `root` is an ordinary role here, which is created with all
+//! privileges and all of etcd's keys. So a role of that name from before gains nothing by its name.
+
+use calamus_etcd::{KEYS, Refusal, Span};
+use calamus_proto::etcd::authpb::permission::Type;
+use calamus_proto::etcd::authpb::{Permission, Role, User, UserAddOptions};
+use calamus_proto::etcd::importpb::Accounts;
+use calamus_proto::v1::{AccessRole, Grant, Privilege};
+use calamus_replication::leader::execute::range::KeyRange;
+use tonic::Status;
+
+use crate::access::change::{MAX_GRANTS, check_name};
+use crate::access::etcd::range_of;
+use crate::access::policy::{ADMIN, Policy, Stored, StoredUser};
+use crate::access::rights::Area;
+use crate::services::status::of_node_error;
+
+pub const ROOT: &str = "root";
+/// The name of an imported role `admin`, which would otherwise become the role with every right.
+const IMPORTED_ADMIN: &str = "etcd-admin";
+
+pub fn user<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut StoredUser, Refusal> {
+    stored.users.iter_mut().find(|user| user.name == name).ok_or(Refusal::USER_NOT_FOUND)
+}
+
+pub fn role<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut AccessRole, Refusal> {
+    let missing = if name == ADMIN { Refusal::INVALID_AUTH_MANAGEMENT } else { Refusal::ROLE_NOT_FOUND };
+    stored.roles.iter_mut().find(|role| role.name == name).ok_or(missing)
+}
+
+pub fn add_user(stored: &mut Stored, new: StoredUser) -> Result<(), Status> {
+    if new.name.is_empty() {
+        return Err(Refusal::USER_EMPTY.into());
+    }
+    check_name(&new.name).map_err(|error| of_node_error(&error))?;
+    let at = stored.users.binary_search_by(|user| user.name.cmp(&new.name)).err().ok_or(Refusal::USER_EXISTS)?;
+    stored.users.insert(at, new);
+    Ok(())
+}
+
+pub fn add_role(stored: &mut Stored, name: &str) -> Result<(), Status> {
+    if name.is_empty() {
+        return Err(Refusal::ROLE_EMPTY.into());
+    }
+    check_name(name).map_err(|error| of_node_error(&error))?;
+    if name == ADMIN || role(stored, name).is_ok() {
+        return Err(Refusal::ROLE_EXISTS.into());
+    }
+    let mut new = AccessRole { name: name.to_owned(), ..AccessRole::default() };
+    if name == ROOT {
+        new.grants = vec![Grant { read: true, write: true, tree: KEYS.to_owned(), ..Grant::default() }];
+        new.privileges =
+            [Privilege::Status, Privilege::Backup, Privilege::Membership, Privilege::Users].map(i32::from).into();
+    }
+    stored.roles.insert(stored.roles.partition_point(|role| role.name.as_str() < name), new);
+    Ok(())
+}
+
+/// In etcd, the role `root` can be given without being added.
+pub fn give_role(stored: &mut Stored, user_name: &str, name: &str) -> Result<(), Status> {
+    user(stored, user_name)?;
+    if name == ROOT && role(stored, ROOT).is_err() {
+        add_role(stored, ROOT)?;
+    }
+    role(stored, name)?;
+    let roles = &mut user(stored, user_name)?.roles;
+    if let Err(at) = roles.binary_search_by(|role| role.as_str().cmp(name)) {
+        roles.insert(at, name.to_owned());
+    }
+    Ok(())
+}
+
+/// The keys of etcd that a grant covers.
+fn span_of(grant: &Grant) -> Option<Span> {
+    let has_tree = if grant.tree_is_prefix { KEYS.starts_with(&grant.tree) } else { grant.tree == KEYS };
+    let keys = KeyRange::from_message(grant.range.as_ref()).ok().filter(|_| has_tree)?;
+    Some(Span { start: keys.start().to_vec().into(), end: keys.end().map(|end| end.to_vec().into()) })
+}
+
+/// Replaces the permission for the same keys, if there is one.
+pub fn grant(role: &mut AccessRole, permission: &Permission) -> Result<(), Refusal> {
+    let (span, kind) = (Span::new(&permission.key, &permission.range_end), permission.perm_type());
+    let (read, write, range) = (kind != Type::Write, kind != Type::Read, Some(range_of(&span)));
+    let grant = Grant { read, write, tree: KEYS.to_owned(), tree_is_prefix: false, range };
+    let _ = revoke(role, &span);
+    if span.is_empty() || Area::of(&grant).is_err() || role.grants.len() >= MAX_GRANTS {
+        return Err(Refusal::INVALID_AUTH_MANAGEMENT);
+    }
+    role.grants.push(grant);
+    Ok(())
+}
+
+/// Leaves alone a grant that covers other trees too.
+pub fn revoke(role: &mut AccessRole, span: &Span) -> Result<(), Refusal> {
+    let at = role.grants.iter().position(|grant| !grant.tree_is_prefix && span_of(grant).as_ref() == Some(span));
+    role.grants.remove(at.ok_or(Refusal::PERMISSION_NOT_GRANTED)?);
+    Ok(())
+}
+
+/// In the order of their keys.
+pub fn permissions(role: &AccessRole) -> Vec<Permission> {
+    let permission = |grant: &Grant| {
+        let kind = match (grant.read, grant.write) {
+            (true, true) => Type::Readwrite,
+            (true, false) => Type::Read,
+            (false, _) => Type::Write,
+        };
+        span_of(grant).map(|span| Permission { perm_type: kind.into(), range_end: span.range_end(), key: span.start })
+    };
+    let mut all: Vec<_> = role.grants.iter().filter_map(permission).collect();
+    all.sort_by(|a, b| a.key.cmp(&b.key));
+    all
+}
+
+/// Adds users and roles. One that exists keeps what it has, its password included.
+pub fn import(stored: &mut Stored, imported: &Accounts) -> Result<(), Status> {
+    let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
+    let role_name = |name: String| if name == ADMIN { IMPORTED_ADMIN.to_owned() } else { name };
+    for one in &imported.roles {
+        let name = role_name(text(&one.name));
+        if role(stored, &name).is_err() {
+            add_role(stored, &name)?;
+        }
+        // An empty range grants nothing, and older versions of etcd have stored them.
+        let is_usable = |permission: &&Permission| !Span::new(&permission.key, &permission.range_end).is_empty();
+        for permission in one.key_permission.iter().filter(|_| name != ROOT).filter(is_usable) {
+            grant(role(stored, &name)?, permission)?;
+        }
+    }
+    for one in &imported.users {
+        let name = text(&one.name);
+        if user(stored, &name).is_err() {
+            let has_password = one.options.is_none_or(|options| !options.no_password);
+            let bcrypt = if has_password { one.password.to_vec() } else { Vec::new() };
+            add_user(stored, StoredUser { name: name.clone(), bcrypt, ..StoredUser::default() })?;
+        }
+        one.roles.iter().try_for_each(|given| give_role(stored, &name, &role_name(given.clone())))?;
+    }
+    stored.etcd_enabled |= imported.enabled;
+    Ok(())
+}
+
+/// Auth is on in the result only if `root` could sign in there.
+pub fn export(policy: &Policy) -> Accounts {
+    let user = |user: &StoredUser| {
+        let mut roles: Vec<_> =
+            user.roles.iter().map(|role| if role == ADMIN { ROOT.to_owned() } else { role.clone() }).collect();
+        // In etcd the name alone gives every right.
+        roles.retain(|role| {
+            role != ROOT || policy.user(&user.name).is_some_and(|(_, rights)| rights.has(Privilege::Users).is_ok())
+        });
+        roles.sort();
+        roles.dedup();
+        let options = Some(UserAddOptions { no_password: user.bcrypt.is_empty() });
+        User { name: user.name.clone().into(), password: user.bcrypt.clone().into(), roles, options }
+    };
+    let role = |role: &AccessRole| Role {
+        name: role.name.clone().into(),
+        key_permission: if role.name == ROOT { Vec::new() } else { permissions(role) },
+    };
+    let users: Vec<User> = policy.stored().users.iter().map(user).collect();
+    let is_root =
+        |user: &User| user.name == ROOT && !user.password.is_empty() && user.roles.iter().any(|role| role == ROOT);
+    Accounts {
+        enabled: policy.guards_etcd() && users.iter().any(is_root),
+        users,
+        roles: policy.stored().roles.iter().map(role).collect(),
+    }
+}

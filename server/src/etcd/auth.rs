@@ -1,0 +1,296 @@
+//! etcd's service `Auth`, on the users and roles of Calamus.
+
+use std::sync::Arc;
+
+use calamus_etcd::{Etcd, Refusal, Span, status_of};
+use calamus_proto::etcd::etcdserverpb::auth_server::Auth;
+use calamus_proto::etcd::etcdserverpb::{
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
+    AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
+    AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthStatusResponse,
+    AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
+    AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest,
+    AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
+};
+use calamus_proto::v1::{Consistency, Privilege, SignInRequest};
+use calamus_replication::error::reason;
+use tonic::{Request, Response, Status};
+
+use super::accounts::{self, ROOT};
+use crate::access::caller::Who;
+use crate::access::change;
+use crate::access::etcd::Visit;
+use crate::access::policy::{Policy, Stored, StoredUser};
+use crate::services::auth::AuthService;
+use crate::services::status::of_node_error;
+
+pub struct EtcdAuth {
+    pub etcd: Etcd,
+    pub users: AuthService,
+}
+
+type Answer<T> = Result<Response<T>, Status>;
+
+async fn newest_policy(users: &AuthService) -> Result<Arc<Policy>, Status> {
+    users.node.read(Consistency::Linearizable).await.map_err(status_of)?;
+    users.access.policy().map_err(status_of)
+}
+
+/// Edits the newest policy, again if another change comes in between. Waits for the members, as `Auth.Change` does.
+pub async fn change(
+    users: &AuthService,
+    edit: impl Fn(&Policy, &mut Stored) -> Result<(), Status>,
+) -> Result<(), Status> {
+    loop {
+        let policy = newest_policy(users).await?;
+        let mut next = policy.stored().clone();
+        edit(&policy, &mut next)?;
+        let next = change::checked(next).map_err(|error| of_node_error(&error))?;
+        let done = users.node.system_txn(next.replace(policy.version())).await.map_err(status_of)?;
+        if done.guards_held {
+            users.wait_for_members(done.txn_id).await;
+            return Ok(());
+        }
+    }
+}
+
+fn split<T>(request: Request<T>) -> (Arc<Visit>, T) {
+    let (_, mut extensions, message) = request.into_parts();
+    (extensions.remove().expect("admission adds it"), message)
+}
+
+/// Passes a manager of users, and any user for whom `is_own` holds.
+fn check(visit: &Visit, policy: &Policy, is_own: impl FnOnce(&StoredUser) -> bool) -> Result<(), Status> {
+    match visit.user(policy)? {
+        Some((user, rights)) if rights.has(Privilege::Users).is_err() && !is_own(user) => {
+            Err(visit.refuse(reason::PERMISSION_DENIED, Refusal::DENIED))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// While auth is on, etcd keeps its root.
+fn spare_root(stored: &Stored, concerns_root: bool) -> Result<(), Refusal> {
+    if stored.etcd_enabled && concerns_root { Err(Refusal::INVALID_AUTH_MANAGEMENT) } else { Ok(()) }
+}
+
+impl EtcdAuth {
+    /// Makes a change for a manager of users. `what` is for the audit log.
+    async fn manage(
+        &self,
+        visit: &Visit,
+        what: String,
+        edit: impl Fn(&mut Stored) -> Result<(), Status>,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        visit.caller.about(|| what);
+        change(&self.users, |policy, stored| check(visit, policy, |_| false).and_then(|()| edit(stored))).await?;
+        self.etcd.local_header()
+    }
+
+    async fn read(&self, visit: &Visit, is_own: impl FnOnce(&StoredUser) -> bool) -> Result<Stored, Status> {
+        let policy = newest_policy(&self.users).await?;
+        check(visit, &policy, is_own).map(|()| policy.stored().clone())
+    }
+
+    /// A user with this password. Only a manager may make the node hash one.
+    async fn with_password(&self, visit: &Visit, password: String, hashed: &str) -> Result<StoredUser, Status> {
+        self.read(visit, |_| false).await?;
+        if !hashed.is_empty() {
+            return Err(Status::invalid_argument("hashedPassword is not supported; send the password itself"));
+        }
+        let (verifier, bcrypt) = self.users.access.hashes_of(password, visit.from).await.map_err(status_of)?;
+        Ok(StoredUser { verifier: Some(verifier), bcrypt, ..StoredUser::default() })
+    }
+}
+
+#[tonic::async_trait]
+impl Auth for EtcdAuth {
+    async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Answer<AuthEnableResponse> {
+        let enable = |stored: &mut Stored| {
+            let root = accounts::user(stored, ROOT).map_err(|_| Refusal::NO_ROOT_USER)?;
+            root.roles.iter().find(|role| *role == ROOT).ok_or(Refusal::NO_ROOT_ROLE)?;
+            stored.etcd_enabled = true;
+            Ok(())
+        };
+        let header = self.manage(&split(request).0, String::new(), enable).await?;
+        if self.users.access.allows_plain() {
+            tracing::warn!(
+                "etcd's auth is on, but without TLS it does not guard this node's own API; see docs/operations/etcd.md"
+            );
+        }
+        Ok(Response::new(AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(&self, request: Request<AuthDisableRequest>) -> Answer<AuthDisableResponse> {
+        let disable = |stored: &mut Stored| {
+            stored.etcd_enabled = false;
+            let still_on =
+                || Status::failed_precondition("Calamus' access control is on; use `calamus auth disable` first");
+            if stored.enabled { Err(still_on()) } else { Ok(()) }
+        };
+        Ok(Response::new(AuthDisableResponse { header: self.manage(&split(request).0, String::new(), disable).await? }))
+    }
+
+    async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Answer<AuthStatusResponse> {
+        let (policy, header) = (newest_policy(&self.users).await?, self.etcd.local_header()?);
+        Ok(Response::new(AuthStatusResponse {
+            header,
+            enabled: policy.guards_etcd(),
+            auth_revision: policy.version().max(1),
+        }))
+    }
+
+    async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Answer<AuthenticateResponse> {
+        let (visit, AuthenticateRequest { name, password }) = split(request);
+        let (access, policy) = (&self.users.access, newest_policy(&self.users).await?);
+        if !policy.guards_etcd()
+            && (access.allows_plain() || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))
+        {
+            return Err(Refusal::AUTH_NOT_ENABLED.into());
+        }
+        visit.caller.claims_to_be(&name);
+        let failed = |error| status_of(visit.caller.refuse(error));
+        let request = SignInRequest { user: name, password };
+        // An imported user has only etcd's hash. The first sign-in derives the key that signs tokens.
+        if let Some((user, _)) =
+            policy.user(&request.user).filter(|(user, _)| user.verifier.is_none() && !user.bcrypt.is_empty())
+            && let Some(verifier) = access.adopt(&request, user.bcrypt.clone(), visit.from).await.map_err(failed)?
+        {
+            let store = |_: &Policy, stored: &mut Stored| {
+                let same = accounts::user(stored, &user.name).ok().filter(|now| now.bcrypt == user.bcrypt);
+                same.ok_or(Refusal::AUTH_FAILED)?.verifier.get_or_insert_with(|| verifier.clone());
+                Ok(())
+            };
+            change(&self.users, store).await?;
+            newest_policy(&self.users).await?;
+        }
+        let token = access.sign_in(request, visit.from).await.map_err(failed)?.token;
+        Ok(Response::new(AuthenticateResponse { header: self.etcd.local_header()?, token }))
+    }
+
+    async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Answer<AuthUserAddResponse> {
+        let (visit, AuthUserAddRequest { name, password, options, hashed_password }) = split(request);
+        let user = match options.is_some_and(|options| options.no_password) {
+            true => StoredUser::default(),
+            false => self.with_password(&visit, password, &hashed_password).await?,
+        };
+        let add = |stored: &mut Stored| accounts::add_user(stored, StoredUser { name: name.clone(), ..user.clone() });
+        Ok(Response::new(AuthUserAddResponse { header: self.manage(&visit, format!("{name:?}"), add).await? }))
+    }
+
+    async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Answer<AuthUserGetResponse> {
+        let (visit, AuthUserGetRequest { name }) = split(request);
+        let mut stored = self.read(&visit, |user| user.name == name).await?;
+        let roles = accounts::user(&mut stored, &name)?.roles.clone();
+        Ok(Response::new(AuthUserGetResponse { header: self.etcd.local_header()?, roles }))
+    }
+
+    async fn user_list(&self, request: Request<AuthUserListRequest>) -> Answer<AuthUserListResponse> {
+        let users = self.read(&split(request).0, |_| false).await?.users.into_iter().map(|user| user.name).collect();
+        Ok(Response::new(AuthUserListResponse { header: self.etcd.local_header()?, users }))
+    }
+
+    async fn user_delete(&self, request: Request<AuthUserDeleteRequest>) -> Answer<AuthUserDeleteResponse> {
+        let (visit, AuthUserDeleteRequest { name }) = split(request);
+        let delete = |stored: &mut Stored| {
+            spare_root(stored, name == ROOT)?;
+            accounts::user(stored, &name)?;
+            stored.users.retain(|user| user.name != name);
+            Ok(())
+        };
+        Ok(Response::new(AuthUserDeleteResponse { header: self.manage(&visit, format!("{name:?}"), delete).await? }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<AuthUserChangePasswordRequest>,
+    ) -> Answer<AuthUserChangePasswordResponse> {
+        let (visit, AuthUserChangePasswordRequest { name, password, hashed_password }) = split(request);
+        let new = self.with_password(&visit, password, &hashed_password).await?;
+        let set = |stored: &mut Stored| {
+            let user = accounts::user(stored, &name)?;
+            (user.verifier, user.bcrypt) = (new.verifier.clone(), new.bcrypt.clone());
+            Ok(())
+        };
+        Ok(Response::new(AuthUserChangePasswordResponse {
+            header: self.manage(&visit, format!("{name:?}"), set).await?,
+        }))
+    }
+
+    async fn user_grant_role(&self, request: Request<AuthUserGrantRoleRequest>) -> Answer<AuthUserGrantRoleResponse> {
+        let (visit, AuthUserGrantRoleRequest { user, role }) = split(request);
+        let header =
+            self.manage(&visit, format!("{user:?} {role:?}"), |stored| accounts::give_role(stored, &user, &role));
+        Ok(Response::new(AuthUserGrantRoleResponse { header: header.await? }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<AuthUserRevokeRoleRequest>,
+    ) -> Answer<AuthUserRevokeRoleResponse> {
+        let (visit, AuthUserRevokeRoleRequest { name, role }) = split(request);
+        let revoke = |stored: &mut Stored| {
+            spare_root(stored, name == ROOT && role == ROOT)?;
+            let roles = &mut accounts::user(stored, &name)?.roles;
+            roles.remove(roles.iter().position(|given| *given == role).ok_or(Refusal::ROLE_NOT_GRANTED)?);
+            Ok(())
+        };
+        Ok(Response::new(AuthUserRevokeRoleResponse {
+            header: self.manage(&visit, format!("{name:?} {role:?}"), revoke).await?,
+        }))
+    }
+
+    async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> Answer<AuthRoleAddResponse> {
+        let (visit, AuthRoleAddRequest { name }) = split(request);
+        let header = self.manage(&visit, format!("{name:?}"), |stored| accounts::add_role(stored, &name));
+        Ok(Response::new(AuthRoleAddResponse { header: header.await? }))
+    }
+
+    async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Answer<AuthRoleGetResponse> {
+        let (visit, AuthRoleGetRequest { role: name }) = split(request);
+        let roles = self.read(&visit, |user| user.roles.contains(&name)).await?.all_roles();
+        let perm = accounts::permissions(roles.iter().find(|role| role.name == name).ok_or(Refusal::ROLE_NOT_FOUND)?);
+        Ok(Response::new(AuthRoleGetResponse { header: self.etcd.local_header()?, perm }))
+    }
+
+    async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Answer<AuthRoleListResponse> {
+        let roles = self.read(&split(request).0, |_| false).await?.roles.into_iter().map(|role| role.name).collect();
+        Ok(Response::new(AuthRoleListResponse { header: self.etcd.local_header()?, roles }))
+    }
+
+    async fn role_delete(&self, request: Request<AuthRoleDeleteRequest>) -> Answer<AuthRoleDeleteResponse> {
+        let (visit, AuthRoleDeleteRequest { role: name }) = split(request);
+        let delete = |stored: &mut Stored| {
+            spare_root(stored, name == ROOT)?;
+            accounts::role(stored, &name)?;
+            stored.roles.retain(|role| role.name != name);
+            stored.users.iter_mut().for_each(|user| user.roles.retain(|role| *role != name));
+            Ok(())
+        };
+        Ok(Response::new(AuthRoleDeleteResponse { header: self.manage(&visit, format!("{name:?}"), delete).await? }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<AuthRoleGrantPermissionRequest>,
+    ) -> Answer<AuthRoleGrantPermissionResponse> {
+        let (visit, AuthRoleGrantPermissionRequest { name, perm }) = split(request);
+        let permission = perm.ok_or(Refusal::PERMISSION_NOT_GIVEN)?;
+        let grant = |stored: &mut Stored| Ok(accounts::grant(accounts::role(stored, &name)?, &permission)?);
+        let what = format!("{name:?} {:?} {:?} {:?}", permission.perm_type(), permission.key, permission.range_end);
+        Ok(Response::new(AuthRoleGrantPermissionResponse { header: self.manage(&visit, what, grant).await? }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<AuthRoleRevokePermissionRequest>,
+    ) -> Answer<AuthRoleRevokePermissionResponse> {
+        let (visit, AuthRoleRevokePermissionRequest { role, key, range_end }) = split(request);
+        let revoke =
+            |stored: &mut Stored| Ok(accounts::revoke(accounts::role(stored, &role)?, &Span::new(&key, &range_end))?);
+        let header = self.manage(&visit, format!("{role:?} {key:?} {range_end:?}"), revoke).await?;
+        Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
+    }
+}

@@ -1,0 +1,181 @@
+//! Hosts etcd's API: starts `calamus_etcd` by the flags, and gives it this node's users and membership.
+//!
+//! ```text
+//! mod        the layer, the services, the port of --etcd-listen, HTTP
+//! auth       the service `Auth`
+//! accounts   etcd's users, roles and permissions as those of Calamus
+//! ```
+
+mod accounts;
+mod auth;
+
+use std::convert::Infallible;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use calamus_etcd::http::{Grpc, Http};
+use calamus_etcd::{Etcd, EtcdLayer, Host, MemberChange, Options, Refusal, status_of};
+use calamus_proto::etcd::etcdserverpb::auth_server::AuthServer;
+use calamus_proto::etcd::importpb::Accounts;
+use calamus_proto::v1::cluster_server::Cluster;
+use calamus_proto::v1::{PromoteRequest, RemoveRequest};
+use calamus_replication::layer::Layers;
+use hyper::{Request, Response};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::ServiceExt;
+
+use crate::access::caller::Proof;
+use crate::access::{Caller, policy};
+use crate::config::ServeConfig;
+use crate::failure::Failure;
+use crate::monitor::Monitor;
+use crate::seeding::SeedPreference;
+use crate::services::admission::{Admission, origin_of};
+use crate::services::auth::AuthService;
+use crate::services::bodies::RequestBody;
+use crate::services::cluster::ClusterService;
+use crate::services::limits::Limits;
+use crate::services::shortcut::Shortcut;
+
+pub const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
+
+/// Every node has the layer, so that leases expire and other nodes' clients are served whichever node leads.
+pub fn layers(config: &ServeConfig) -> Layers {
+    Layers::default().with(EtcdLayer::new(config.etcd.etcd_retention, (policy::TREE, policy::KEY)))
+}
+
+/// Binds the address of `--etcd-listen`.
+pub fn listen(config: &ServeConfig) -> Result<Option<TcpListener>, Failure> {
+    let Some(address) = &config.etcd.etcd_listen else { return Ok(None) };
+    let listener = TcpListener::bind(address.as_str()).map_err(|error| {
+        let next = "give --etcd-listen a free port on an address of this machine";
+        Failure::new(format!("cannot listen on {address} for etcd's clients"), error, next)
+    })?;
+    Ok(Some(listener))
+}
+
+/// Adds etcd's services if the flags ask for them, and tells the monitor.
+pub fn add_services(
+    routes: Routes,
+    monitor: &Monitor,
+    wishes: SeedPreference,
+    config: &ServeConfig,
+    socket: Option<&TcpListener>,
+) -> Routes {
+    let (Monitor { node, access, targets, .. }, flags) = (monitor, &config.etcd);
+    if !flags.is_on() {
+        return routes;
+    }
+    let mut options = Options::default();
+    options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
+    options.max_txn_ops = flags.etcd_txn_ops as usize;
+    options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
+    options.scheme = if access.allows_plain() { "http" } else { "https" };
+    options.scratch.clone_from(&config.dir);
+    let bound = socket.and_then(|socket| socket.local_addr().ok());
+    let on_own_host = bound.map(|bound| match node.engine().identity().advertise.rsplit_once(':') {
+        Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
+        _ => bound.to_string(),
+    });
+    let address = flags.etcd_advertise.as_ref().map(ToString::to_string).or(on_own_host);
+    options.url = address.map(|address| format!("{}://{address}", options.scheme));
+    tracing::info!(also_at = bound.map(tracing::field::display), "serving etcd's API");
+    if access.allows_plain() && bound.is_some_and(|bound| !bound.ip().to_canonical().is_loopback()) {
+        tracing::warn!("etcd's port is beyond loopback and takes connections without TLS; see docs/operations/etcd.md");
+    }
+
+    let users = || AuthService { node: node.clone(), access: access.clone() };
+    let cluster = ClusterService { node: node.clone(), wishes, access: access.clone(), targets: targets.clone() };
+    let etcd = monitor.etcd.get_or_init(|| Etcd::new(node, Arc::new(NodeHost { users: users(), cluster }), options));
+    monitor.calls.has_etcd.store(true, Ordering::Relaxed);
+    etcd.add_to(routes).add_service(AuthServer::new(auth::EtcdAuth { etcd: etcd.clone(), users: users() }))
+}
+
+/// The background task of etcd's API, if the node serves it.
+pub async fn run(monitor: &Monitor) -> Infallible {
+    match monitor.etcd.get().cloned() {
+        // A task of its own, so that a commit does not wake all other background work.
+        Some(etcd) => {
+            let mut task = tokio::task::JoinSet::new();
+            task.spawn(async move { etcd.run().await });
+            match task.join_next().await.expect("it was spawned") {
+                Ok(never) => never,
+                Err(error) => std::panic::resume_unwind(error.into_panic()),
+            }
+        }
+        None => std::future::pending().await,
+    }
+}
+
+/// etcd's API over HTTP, on one port.
+pub struct Pages {
+    http: Http,
+    limits: Arc<Limits>,
+    allows_plain: bool,
+}
+
+impl Pages {
+    pub fn new(
+        monitor: &Monitor,
+        grpc: Admission<Shortcut>,
+        limits: Arc<Limits>,
+        config: &ServeConfig,
+    ) -> Option<Arc<Pages>> {
+        let grpc = Grpc::new(grpc.map_response(|response: Response<_>| response.map(Body::new)));
+        let http = Http::new(monitor.etcd.get()?.clone(), grpc, config.etcd.etcd_v2);
+        Some(Arc::new(Pages { http, limits, allows_plain: monitor.access.allows_plain() }))
+    }
+
+    /// The body counts against the limits of its address while it is read.
+    pub fn answer(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
+        let (origin, caller, http) = (origin_of(&request).1, Caller::default(), self.http.clone());
+        let is_probe = matches!(request.uri().path(), "/health" | "/version");
+        let ticket = match origin.proof {
+            Proof::Plain if !self.allows_plain && !is_probe => {
+                Err(Status::unauthenticated("this node requires TLS: use https://"))
+            }
+            _ => self.limits.admit(origin, &caller, false).map_err(status_of),
+        };
+        async move {
+            match ticket {
+                Ok(ticket) => http.answer(request.map(|body| Body::new(RequestBody { body, ticket, caller }))).await,
+                Err(status) => calamus_etcd::http::error_page(&status),
+            }
+        }
+    }
+}
+
+struct NodeHost {
+    users: AuthService,
+    cluster: ClusterService,
+}
+
+#[tonic::async_trait]
+impl Host for NodeHost {
+    fn accounts(&self) -> Result<Accounts, Status> {
+        Ok(accounts::export(&*self.users.access.policy().map_err(status_of)?))
+    }
+
+    async fn import_accounts(&self, imported: Accounts) -> Result<(), Status> {
+        if imported == Accounts::default() {
+            return Ok(());
+        }
+        auth::change(&self.users, |_, stored| accounts::import(stored, &imported)).await
+    }
+
+    async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status> {
+        match change {
+            MemberChange::Remove => {
+                self.cluster.remove(tonic::Request::new(RemoveRequest { name, ..Default::default() })).await.map(drop)
+            }
+            MemberChange::Promote => match self.cluster.promote(tonic::Request::new(PromoteRequest { name })).await? {
+                progress if progress.get_ref().done => Ok(()),
+                _ => Err(Refusal::LEARNER_BEHIND.into()),
+            },
+        }
+    }
+}
