@@ -5,11 +5,12 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "calamus/v1/kv.proto",
     "calamus/v1/lease.proto",
     "calamus/v1/watch.proto",
     "calamus/v1/cluster.proto",
+    "calamus/v1/values.proto",
     "calamus/v1/backup.proto",
     "calamus/v1/auth.proto",
     "calamus/v1/monitor.proto",

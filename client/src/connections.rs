@@ -9,7 +9,9 @@ use std::time::Duration;
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
+use calamus_proto::v1::leases_client::LeasesClient;
 use calamus_proto::v1::ranges_client::RangesClient;
+use calamus_proto::v1::values_client::ValuesClient;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::{CLUSTER_METADATA, MAX_MESSAGE_BYTES};
 use futures::FutureExt;
@@ -97,6 +99,14 @@ impl Connection {
 
     pub fn ranges(&self) -> RangesClient<Channel> {
         RangesClient::new(self.0.channel.clone())
+    }
+
+    pub fn values(&self) -> ValuesClient<Channel> {
+        ValuesClient::new(self.0.channel.clone())
+    }
+
+    pub fn leases(&self) -> LeasesClient<Channel> {
+        LeasesClient::new(self.0.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     pub fn cluster(&self) -> ClusterClient<Channel> {

@@ -3,6 +3,7 @@
 //! A part is retried only within a session. Without one, a delayed copy could delete keys written after the delete
 //! ended.
 
+use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Range, SplitRequest, SplitResponse};
 use tonic::Code;
 
@@ -10,7 +11,7 @@ use crate::client::Client;
 use crate::connections::Connection;
 use crate::outcome::{OpResult, TxnError, nonzero};
 use crate::session::Session;
-use crate::txn::Txn;
+use crate::txn::{Op, Txn};
 
 /// A range delete in progress. Created by [`crate::Tree::delete_range`].
 #[derive(Clone, Debug)]
@@ -50,12 +51,16 @@ impl RangeDelete {
             session.close().await?;
             (self.session, reopen) = (None, true);
         }
-        let SplitResponse { first, rest } = self.split(range.clone()).await?;
-        if (self.parts == 0 || reopen) && rest.is_some() && self.session.is_none() {
+        let SplitResponse { first, rest, values } = self.split(range.clone()).await?;
+        if (self.parts == 0 || reopen) && (rest.is_some() || values.is_some()) && self.session.is_none() {
             // A cluster that is low on space rejects new sessions, but needs the delete all the more.
             self.session = self.client.session().await.ok();
         }
-        let part = Txn::new().delete_range(&self.tree, first.unwrap_or(range));
+        let (part, rest) = match values {
+            // The first key is too large for one part. It loses some values, and stays in the range.
+            Some(values) => (Txn::new().then(Op(Kind::RemoveValues(values))), Some(range)),
+            None => (Txn::new().delete_range(&self.tree, first.unwrap_or(range)), rest),
+        };
         let done = match &self.session {
             Some(session) => session.txn(part).await?,
             None => self.client.txn(part).await?,
@@ -113,7 +118,7 @@ impl RangeDelete {
         self.parts
     }
 
-    /// The last transaction that deleted any keys.
+    /// The last transaction that deleted anything.
     pub fn txn_id(&self) -> Option<u64> {
         self.txn_id
     }

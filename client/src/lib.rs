@@ -14,6 +14,7 @@
 // Modules, from the API down to the network:
 //
 // client, tree, txn, outcome, key_range, scan, delete, session/, watch/    the API for applications
+// values, lease/             multi-value trees; leases, locks and elections
 // admin, access              cluster status and membership, users and roles
 // raw, compat                hidden: the API on generated messages, and deprecated methods
 // calls, retry, waiting      the retry loop, error classification and backoff, diagnosis of slow calls
@@ -38,6 +39,7 @@ mod dns;
 mod endpoint;
 mod health;
 mod key_range;
+mod lease;
 mod outcome;
 mod raw;
 mod retry;
@@ -48,6 +50,7 @@ mod topology;
 mod tree;
 mod txn;
 mod txn_stream;
+mod values;
 mod waiting;
 mod watch;
 
@@ -73,6 +76,7 @@ pub use delete::RangeDelete;
 pub use discovery::ConnectError;
 pub use endpoint::{Endpoint, EndpointError};
 pub use key_range::KeyRange;
+pub use lease::{Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
 pub use outcome::{Committed, Failure, FailureKind, OpResult, Outcome, ReadError, TxnError};
 pub use retry::Backoff;
 pub use scan::{Entries, Scan};
@@ -80,8 +84,9 @@ pub use session::{Pending, ResumeError, Session, SessionState};
 pub use topology::{KnownNode, Topology, TopologyError};
 pub use tree::{KeyValue, ReadInfo, Tree, TreeStats};
 pub use txn::{Compare, Guard, Op, Txn};
+pub use values::{KeyValues, ValuePages};
 pub use waiting::{Waiting, WaitingReason};
-pub use watch::{Change, Position, PositionError, Watch, WatchError, WatchEvent, WatchFrom, WatchedTxn};
+pub use watch::{Change, Position, PositionError, Previous, Watch, WatchError, WatchEvent, WatchFrom, WatchedTxn};
 #[doc(hidden)]
 pub use {
     calamus_proto::v1::{Consistency, Entry, Range, ReadPoint, SeenTxn, TreeInfo},

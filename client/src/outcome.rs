@@ -6,7 +6,7 @@ use bytes::Bytes;
 use calamus_proto::v1::{OperationResult, operation_result::Kind};
 use tonic::Code;
 
-use crate::{KeyValue, Position};
+use crate::{KeyValue, KeyValues, Position};
 
 /// How a transaction ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -63,8 +63,12 @@ pub enum OpResult {
     Add { value: i64 },
     /// The key that a put-next wrote, and the number in it.
     PutNext { key: Bytes, number: u64 },
-    /// Whether creating, dropping or renaming a tree changed anything.
+    /// Whether creating, dropping or renaming a tree, or [`crate::Op::keep_previous`], changed anything.
     Tree { changed: bool },
+    /// The number of values that were added to a key of a multi-value tree, or removed.
+    ValuesChanged { count: u64 },
+    /// The values that were read, and whether the range has more than the limit allowed.
+    Values { found: KeyValues, more: bool },
 }
 
 impl Committed {
@@ -83,6 +87,8 @@ impl Committed {
             Kind::Scan(scan) => {
                 OpResult::Scan { entries: scan.entries.into_iter().map(KeyValue::from).collect(), more: scan.more }
             }
+            Kind::ValuesChanged(changed) => OpResult::ValuesChanged { count: changed.count },
+            Kind::GetValues(get) => OpResult::Values { found: get.found.unwrap_or_default().into(), more: get.more },
             Kind::Add(add) => OpResult::Add { value: add.value },
             Kind::PutNext(next) => OpResult::PutNext { key: next.key, number: next.number },
             Kind::Tree(tree) => OpResult::Tree { changed: tree.changed },

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_proto::v1::{Entry, ReadPoint, SeenTxn, TreeInfo};
+use calamus_proto::v1::{CountRequest, Entry, ReadPoint, SeenTxn, TreeInfo};
 
+use crate::calls::rpc;
 use crate::key_range::copy;
 use crate::{
     Client, Committed, KeyRange, Op, Position, RangeDelete, ReadAs, ReadError, Scan, ScanOptions, Txn, TxnError, Watch,
@@ -14,9 +15,9 @@ use crate::{
 /// A named, sorted map of byte keys to byte values. Created by [`Client::tree`].
 #[derive(Clone, Debug)]
 pub struct Tree {
-    client: Client,
-    name: String,
-    read: ReadAs,
+    pub(crate) client: Client,
+    pub(crate) name: String,
+    pub(crate) read: ReadAs,
 }
 
 /// An entry of a tree.
@@ -103,6 +104,16 @@ impl Tree {
     pub fn scan(&self, range: impl Into<KeyRange>) -> Scan {
         let options = ScanOptions { range: range.into().0, read: self.read, ..ScanOptions::default() };
         Scan { client: self.client.clone(), tree: self.name.clone(), options, limit: None }
+    }
+
+    /// Counts the keys of a range, without reading them.
+    ///
+    /// # Errors
+    /// As [`Tree::get`].
+    pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64, ReadError> {
+        let (consistency, at_least) = (self.read.consistency.into(), Some(self.read.at_least));
+        let request = CountRequest { tree: self.name.clone(), range: Some(range.into().0), consistency, at_least };
+        Ok(self.client.read_unhedged(rpc!(ranges.count, request.clone())).await?.keys)
     }
 
     /// Writes one value. It is not retried after an unknown outcome: see [`Txn::idempotent`] and [`crate::Session`].

@@ -52,7 +52,7 @@ impl Guard {
         Guard::new(tree, key, Condition::Version(v1::VersionCompare { operator: operator.into(), version }))
     }
 
-    fn new(tree: impl Into<String>, key: impl AsRef<[u8]>, condition: Condition) -> Guard {
+    pub(crate) fn new(tree: impl Into<String>, key: impl AsRef<[u8]>, condition: Condition) -> Guard {
         Guard(v1::Guard { tree: tree.into(), key: copy(key), condition: Some(condition) })
     }
 }
@@ -111,6 +111,11 @@ impl Op {
     /// Drops a tree with all its entries.
     pub fn drop_tree(tree: impl Into<String>) -> Op {
         Op(Kind::DropTree(v1::DropTree { tree: tree.into() }))
+    }
+
+    /// Sets whether the tree of this name keeps previous values for [`crate::Watch::with_previous`]. It need not exist.
+    pub fn keep_previous(tree: impl Into<String>, keep: bool) -> Op {
+        Op(Kind::KeepPrevious(v1::KeepPrevious { tree: tree.into(), keep }))
     }
 
     /// Renames a tree.
@@ -174,7 +179,8 @@ impl Txn {
     }
 
     pub(crate) fn only_reads(&self) -> bool {
-        let reads = |operation: &Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_)));
+        let reads =
+            |operation: &Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_)));
         self.request.operations.iter().all(reads) && self.request.otherwise.iter().all(reads)
     }
 }

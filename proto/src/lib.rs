@@ -11,7 +11,7 @@
 
 mod codec;
 
-/// The services for clients: `Kv`, `Ranges`, `Leases`, `Watch`, `Cluster`, `Backup`, `Auth` and `Monitor`.
+/// The services for clients: `Kv`, `Ranges`, `Values`, `Leases`, `Watch`, `Cluster`, `Backup`, `Auth` and `Monitor`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");
@@ -43,7 +43,9 @@ impl v1::stream_call::Request {
     #[must_use]
     pub fn slots(&self) -> usize {
         use v1::operation::Kind;
-        let reads = |operation: &v1::Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_)));
+        let reads = |operation: &v1::Operation| {
+            matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_)))
+        };
         // The answer to a transaction that reads can be far larger than its request.
         let reads = matches!(self, Self::Txn(txn) if txn.operations.iter().chain(&txn.otherwise).any(reads));
         self.encoded_len().div_ceil(16 << 10).max(if reads { 16 } else { 1 })

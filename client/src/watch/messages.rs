@@ -15,10 +15,15 @@ pub(super) enum WatchMessages {
 }
 
 impl WatchMessages {
-    pub(super) async fn open(pool: &Pool, address: &str, request: WatchRequest) -> Result<Self, AttemptError> {
+    pub(super) async fn open(
+        pool: &Pool,
+        address: &str,
+        request: WatchRequest,
+        previous: bool,
+    ) -> Result<Self, AttemptError> {
         let mut node = pool.for_watch(address).await?;
-        let opened = match node.watch_batches(pool.request(WatchBatchesRequest { watch: Some(request.clone()) })).await
-        {
+        let batches = WatchBatchesRequest { watch: Some(request.clone()), previous };
+        let opened = match node.watch_batches(pool.request(batches)).await {
             Err(status) if status.code() == Code::Unimplemented => {
                 node.watch(pool.request(request)).await.map(|response| Self::Single(response.into_inner()))
             }

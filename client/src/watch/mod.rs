@@ -27,7 +27,7 @@ use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 
 use batches::Unpacker;
-pub use change::{Change, WatchedTxn};
+pub use change::{Change, Previous, WatchedTxn};
 use error::NotHeldBy;
 pub use error::WatchError;
 use messages::WatchMessages;
@@ -99,6 +99,7 @@ pub struct Watch {
     client: Client,
     tree: String,
     options: WatchOptions,
+    previous: bool,
     cursor: Cursor,
     /// Present while the start position is being fetched.
     begin: Option<StartTask>,
@@ -142,6 +143,7 @@ impl Client {
             cursor: Cursor::at(position),
             begin: if options.from == WatchFrom::Now { StartTask::now(self) } else { None },
             options,
+            previous: false,
             connected: None,
             not_held: NotHeldBy::default(),
             rng: rand::rngs::SmallRng::from_os_rng(),
@@ -154,6 +156,12 @@ impl Watch {
     #[must_use]
     pub fn keys_only(self) -> Watch {
         Watch { options: WatchOptions { keys_only: true, ..self.options }, ..self }
+    }
+
+    /// Asks for the values that puts and deletes replace: see [`WatchedTxn::changes_with_previous`].
+    #[must_use]
+    pub fn with_previous(self) -> Watch {
+        Watch { previous: true, ..self }
     }
 
     /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by default.
@@ -364,7 +372,7 @@ impl Watch {
             include_system: self.options.include_system,
             heartbeat_ms,
         };
-        let call = WatchMessages::open(&discovery.pool, &address, request);
+        let call = WatchMessages::open(&discovery.pool, &address, request, self.previous);
         let limit = options.attempt_timeout;
         let answered = discovery
             .with_diagnosis(timeout(limit, call))

@@ -8,6 +8,7 @@ use calamus_engine::txn::Batch;
 
 use super::LayerError;
 use crate::error::{TxnError, reason};
+use crate::leader::previous::Keepers;
 
 /// What the merger knows about a batch, and what it learns from the layers in the open transaction.
 #[derive(Default)]
@@ -17,6 +18,7 @@ pub(crate) struct Setting {
     /// The batch shares its thread with other tasks.
     pub(crate) is_short: bool,
     pub(crate) frees_space: bool,
+    pub(crate) keepers: Keepers,
 }
 
 /// An open transaction. It reads every tree, as a [`Batch`]. It writes the layer's own trees and those of clients, but
@@ -74,16 +76,19 @@ impl<'a> LayerTxn<'a> {
 
     /// Writes a value. Creates the tree if it is missing.
     pub fn put(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<(), LayerError> {
-        let batch = self.write(tree)?;
-        batch.create_tree(tree)?;
-        batch.put(tree, key, value)?;
+        self.write(tree)?.create_tree(tree)?;
+        self.setting.keepers.put(self.batch, tree, key, value)?;
         Ok(())
     }
 
     /// Deletes a key, and returns whether it existed.
     pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
-        let batch = self.write(tree)?;
-        Ok(batch.tree_exists(tree)? && batch.delete(tree, key)?.is_some())
+        Ok(self.write(tree)?.tree_exists(tree)? && self.setting.keepers.delete(self.batch, tree, key)?.is_some())
+    }
+
+    /// The bytes that a delete of this key adds to the record as its previous value.
+    pub(crate) fn previous_bytes(&mut self, tree: &str, key: &[u8]) -> Result<usize, LayerError> {
+        Ok(self.setting.keepers.kept_entry(self.batch, tree, key)?.map_or(0, |entry| entry.value.len()))
     }
 
     /// Deletes the keys in a range, and returns their number.

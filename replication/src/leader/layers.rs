@@ -12,6 +12,7 @@ use calamus_proto::v1::{LayerOperation, PutLeased, SessionOperation, SessionResu
 use tokio::sync::oneshot;
 
 use super::leases::Leases;
+use super::previous::Keepers;
 use super::sessions::Sessions;
 use crate::error::{Outcome, TxnError, reason};
 use crate::layer::erased::{Setting, Slot, no_such_layer};
@@ -85,7 +86,12 @@ impl Hosted {
 
     /// Sets what the layers learn about the open batch.
     pub(crate) fn describe_batch(&mut self, now: Duration, wall_micros: u64, is_short: bool) {
-        self.setting = Setting { now, wall_micros, is_short, frees_space: false };
+        self.setting = Setting { now, wall_micros, is_short, frees_space: false, keepers: Keepers::default() };
+    }
+
+    /// The open batch's cache of the trees that keep previous values.
+    pub(crate) fn keepers(&mut self) -> &mut Keepers {
+        &mut self.setting.keepers
     }
 
     /// Records the last transaction of the batch that is being staged.

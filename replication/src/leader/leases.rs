@@ -189,7 +189,8 @@ impl Leases {
         txn.frees_space();
         self.clock.end(id, txn.id());
         for Binding { place, bound, holds } in bindings(txn, id)? {
-            if deleted_keys > 0 && txn.record_bytes_bound() > full {
+            let previous_bytes = if holds { txn.previous_bytes(&bound.tree, &bound.key)? } else { 0 };
+            if deleted_keys > 0 && txn.record_bytes_bound() + previous_bytes > full {
                 txn.put(TREE, &id.to_be_bytes(), &Stored { ttl_millis: 0, ..lease }.encode_to_vec())?;
                 return Ok(RevokeLeaseResponse { revoked: true, deleted_keys });
             }

@@ -13,7 +13,7 @@ pub enum Need {
     Tls,
     /// A certificate or a token.
     Identity,
-    /// The same. The handler then checks the trees and keys, or the owner of the session.
+    /// The same. The handler then checks the trees and keys, or the owner of the session or lease.
     Data,
     /// A role with this privilege.
     Right(Privilege),
@@ -125,6 +125,12 @@ pub static CALLS: &[Call] = &[
     call("/calamus.v1.Kv/CloseSession", Data),
     call("/calamus.v1.Kv/Resolve", Data),
     call("/calamus.v1.Ranges/Split", Data).reads(),
+    call("/calamus.v1.Ranges/Count", Data).reads(),
+    call("/calamus.v1.Values/List", Data).reads(),
+    call("/calamus.v1.Leases/Grant", Data),
+    call("/calamus.v1.Leases/Renew", Data),
+    call("/calamus.v1.Leases/Describe", Data).reads(),
+    call("/calamus.v1.Leases/Revoke", Data),
     call("/calamus.v1.Watch/Watch", Data).open_stream().reads(),
     call("/calamus.v1.Watch/WatchBatches", Data).open_stream().reads(),
     call("/calamus.v1.Cluster/Status", Right(Status)).for_new_nodes(),

@@ -2,10 +2,10 @@
 //!
 //! | operation | needs |
 //! | --- | --- |
-//! | guard, get, scan, split, watch | read |
-//! | put, which may create its tree; delete, range delete, put-next | write |
+//! | guard, get, scan, split, count, watch, reading values | read |
+//! | put, which may create its tree; delete, range delete, put-next; adding and removing values | write |
 //! | add | both, because it returns the value |
-//! | create or drop a tree | write on all its keys |
+//! | create or drop a tree; keep its previous values | write on all its keys |
 //! | rename a tree | both on all keys of the old name, and write on all of the new one |
 
 use std::sync::Arc;
@@ -95,7 +95,7 @@ impl Rights {
         self.areas(Action::Write)
             .next()
             .map(drop)
-            .ok_or_else(|| "write to any tree, and so needs no session".to_owned())
+            .ok_or_else(|| "write to any tree, and so needs no session or lease".to_owned())
     }
 
     pub fn key(&self, action: Action, tree: &str, key: &[u8]) -> Verdict {
@@ -137,6 +137,11 @@ impl Rights {
             Some(Kind::PutNext(put)) => {
                 self.range(Write, &put.tree, Some(&Range { prefix: put.prefix.clone(), ..Range::default() }))
             }
+            Some(Kind::AddValue(add)) => self.key(Write, &add.tree, &add.key),
+            Some(Kind::RemoveValue(remove)) => self.key(Write, &remove.tree, &remove.key),
+            Some(Kind::RemoveValues(remove)) => self.key(Write, &remove.tree, &remove.key),
+            Some(Kind::GetValues(get)) => self.key(Read, &get.tree, &get.key),
+            Some(Kind::KeepPrevious(keep)) => self.range(Write, &keep.tree, None),
             Some(Kind::CreateTree(create)) => self.range(Write, &create.tree, None),
             Some(Kind::DropTree(drop)) => self.range(Write, &drop.tree, None),
             Some(Kind::RenameTree(rename)) => {
@@ -221,6 +226,12 @@ mod tests {
         assert_eq!(allowed(&|tree| Txn::new().delete_range(tree, range::prefix("a/b"))), "w app.x k");
         assert_eq!(allowed(&|tree| Txn::new().add(tree, "a/n", 1)), "app.x k");
         assert_eq!(allowed(&|tree| Txn::new().put_next(tree, "a", "v")), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::add_value(tree, "a/1", "v"))), "w app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::remove_value(tree, "b", "v"))), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::remove_values(tree, "a/1", ..))), "w app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::get_values(tree, "a/1", .., None, false))), "r app.x k");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::keep_previous(tree, true))), "w app.x");
+        assert_eq!(allowed(&|tree| Txn::new().then(Op::put_leased(tree, "a/1", "v", 1))), "w app.x k");
         assert_eq!(allowed(&|tree| Txn::new().create_tree(tree)), "w app.x");
         assert_eq!(allowed(&|tree| Txn::new().drop_tree(tree)), "w app.x");
         assert_eq!(allowed(&|tree| Txn::new().then(Op::rename_tree(tree, "app.y"))), "app.x");

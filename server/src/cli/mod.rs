@@ -78,6 +78,17 @@ enum Command {
     /// List the trees.
     Trees(data::trees::TreesArgs),
     Dump(Box<data::dump::DumpArgs>),
+    /// Print the number of keys in a range, without reading them.
+    Count(data::count::CountArgs),
+    /// Add, remove and list the values of a multi-value tree, in which a key holds a sorted set.
+    Values(Box<data::values::ValuesArgs>),
+    /// Make a tree keep the values that puts and deletes replace, for `watch --previous`.
+    KeepPrevious(data::previous::KeepPreviousArgs),
+    /// Run a command while holding a lock.
+    Lock(Box<data::lock::LockArgs>),
+    /// Becomes the command of `lock`.
+    #[command(hide = true)]
+    LockChild(data::lock::LockChildArgs),
 }
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
@@ -126,6 +137,11 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Salvage(args) => salvage::run(&args),
         Command::Watch(args) => watch::run(&args),
         Command::Data(command) => data::run(command),
+        Command::Count(args) => common::block_on(data::count::run(args)),
+        Command::Values(args) => common::block_on(data::values::run(*args)),
+        Command::KeepPrevious(args) => common::block_on(data::previous::run(args)),
+        Command::Lock(args) => common::block_on(data::lock::run(*args)),
+        Command::LockChild(args) => data::lock::run_child(&args),
         Command::Trees(args) => common::block_on(data::trees::run(args)),
         Command::Dump(args) => common::block_on(data::dump::run(*args)),
     }

@@ -1,4 +1,4 @@
-//! Ensures that a child of `calamus dev` never outlives its parent.
+//! Ensures that a child of `calamus dev` or `calamus lock` never outlives its parent.
 //!
 //! The parent puts its process id in [`VARIABLE`]. On Linux, the child asks the kernel to kill it when the parent dies.
 //! On other systems it polls twice a second. Killing is safe, because a node must survive power loss at any time.
@@ -21,7 +21,7 @@ pub fn tie() {
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
     // The parent may have died before the request above.
     if getppid() != Some(parent) {
-        output::complain(&format!("calamus: the process {parent:?} that started this node is gone; exiting"));
+        output::complain(&format!("calamus: the process {parent:?} that started this one is gone; exiting"));
         output::finish();
         std::process::exit(1);
     }

@@ -18,10 +18,12 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// The full names of the services whose health is reported, and "" for the node as a whole.
-const HEALTH_NAMES: [&str; 8] = [
+const HEALTH_NAMES: [&str; 10] = [
     "",
     "calamus.v1.Kv",
     "calamus.v1.Ranges",
+    "calamus.v1.Values",
+    "calamus.v1.Leases",
     "calamus.v1.Watch",
     "calamus.v1.Cluster",
     "calamus.v1.Backup",

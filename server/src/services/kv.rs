@@ -1,17 +1,15 @@
-//! `calamus.v1.Kv` and `Ranges`: transactions and reads, on any node.
+//! `calamus.v1.Kv`: transactions and reads, on any node.
 
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_server::{Kv, KvServer};
-use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
     CloseSessionRequest, CloseSessionResponse, Consistency, DescribeTreesRequest, DescribeTreesResponse, GetRequest,
     GetResponse, ListTreesRequest, ListTreesResponse, OpenSessionRequest, OpenSessionResponse, Range, ResolveRequest,
-    ResolveResponse, ScanRequest, SplitRequest, SplitResponse, TreeDescription, TreeInfo, TxnRequest, TxnResponse,
-    TxnStreamRequest, TxnStreamResponse,
+    ResolveResponse, ScanRequest, TreeDescription, TreeInfo, TxnRequest, TxnResponse, TxnStreamRequest,
+    TxnStreamResponse,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::leader::execute::range::KeyRange;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -93,17 +91,9 @@ impl Kv for KvService {
     }
 }
 
-#[tonic::async_trait]
-impl Ranges for KvService {
-    async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
-        require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
-        reply(self.first_part(request.into_inner()).await)
-    }
-}
+pub type Reply<T> = Result<Response<T>, Status>;
 
-type Reply<T> = Result<Response<T>, Status>;
-
-fn reply<T>(result: Result<T, TxnError>) -> Reply<T> {
+pub fn reply<T>(result: Result<T, TxnError>) -> Reply<T> {
     result.map(Response::new).map_err(|error| of_txn_error(&error))
 }
 
@@ -115,7 +105,7 @@ where
     Caller::of(request).require_throughout(check).map_err(|error| of_txn_error(&error))
 }
 
-fn require_range<T>(request: &Request<T>, tree: &str, range: Option<&Range>) -> Result<(), Status> {
+pub fn require_range<T>(request: &Request<T>, tree: &str, range: Option<&Range>) -> Result<(), Status> {
     require(request, || {
         let (tree, range) = (tree.to_owned(), range.cloned());
         move |rights: &Rights| rights.range(Action::Read, &tree, range.as_ref())
@@ -123,18 +113,6 @@ fn require_range<T>(request: &Request<T>, tree: &str, range: Option<&Range>) -> 
 }
 
 impl KvService {
-    async fn first_part(&self, SplitRequest { tree, range }: SplitRequest) -> Result<SplitResponse, TxnError> {
-        scan::check_tree_name(&tree)?;
-        let whole = KeyRange::from_message(range.as_ref())
-            .map_err(|(word, text)| TxnError::invalid(word, format!("the range is malformed: {text}")))?;
-        let (txn, _) = self.node.read(Consistency::Linearizable).await?;
-        let bounds = whole.clone();
-        let part = read_pool::run(move || txn.read_part_ahead(&tree, bounds.start(), bounds.end(), false)).await;
-        let (_, next) = part?.map_err(scan::read_failed)?;
-        let (first, rest) = next.map(|key| whole.split_at(key.into())).unzip();
-        Ok(SplitResponse { first: Some(first.or(range).unwrap_or_default()), rest })
-    }
-
     /// A user sees the trees that a grant concerns, and the sizes of those that it may read whole.
     async fn trees(&self, caller: &Caller, request: ListTreesRequest) -> Result<DescribeTreesResponse, TxnError> {
         let seen = request.at_least.unwrap_or_default();

@@ -3,7 +3,7 @@
 //! A connection passes `connections.rs` and `handshake.rs`. A request passes `crate::web` and `admission.rs`, then `shortcut.rs` (for `Kv`)
 //! or the router, and then the file of its service, which calls [`Node`]. [`status`] converts errors.
 //!
-//! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Watch` and `Backup` to 4 MiB. The transport
+//! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Values`, `Leases`, `Watch` and `Backup` to 4 MiB. The transport
 //!   rejects a longer message before reading it.
 //! - Health is SERVING only while the node is ready and reaches a quorum.
 //! - No reference to a mapped page is held across an await: responses are copied first.
@@ -33,15 +33,18 @@ mod get;
 pub(crate) mod handshake;
 mod health;
 mod kv;
+mod leases;
 pub(crate) mod limits;
 mod monitor;
 mod permitted;
+mod ranges;
 mod read_pool;
 mod scan;
 mod seed_stream;
 pub(crate) mod shortcut;
 pub mod status;
 mod txn_stream;
+mod values;
 mod watch;
 
 use std::sync::Arc;
@@ -50,8 +53,10 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::auth_server::AuthServer;
 use calamus_proto::v1::backup_server::BackupServer;
 use calamus_proto::v1::cluster_server::ClusterServer;
+use calamus_proto::v1::leases_server::LeasesServer;
 use calamus_proto::v1::monitor_server::MonitorServer;
 use calamus_proto::v1::ranges_server::RangesServer;
+use calamus_proto::v1::values_server::ValuesServer;
 use calamus_proto::v1::watch_server::WatchServer;
 use calamus_replication::Node;
 use tonic::service::Routes;
@@ -101,6 +106,10 @@ pub(crate) async fn routes_with(
         .map(Routes::new)
         .unwrap_or_default()
         .add_service(ranges)
+        .add_service(ValuesServer::new(kv::KvService { node: node.clone() }))
+        .add_service(
+            LeasesServer::new(kv::KvService { node: node.clone() }).max_encoding_message_size(MAX_MESSAGE_BYTES),
+        )
         .add_service(watch)
         .add_service(cluster)
         .add_service(backup)

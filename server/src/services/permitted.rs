@@ -1,5 +1,6 @@
 //! Transactions and session calls, with their checks. Single calls and those of a stream share them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use calamus_proto::v1::operation::Kind;
@@ -29,8 +30,18 @@ pub async fn txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<Tx
 async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, TxnError> {
     let check = async {
         caller.require_current(|rights| rights.txn(&request)).await?;
-        let Some(session) = request.session else { return Ok(()) };
-        check_owner(node, caller, session.id).await?;
+        let used = owned_things(&request);
+        if used.is_empty() {
+            return Ok(());
+        }
+        for owned in used {
+            match check_owner(node, caller, owned).await {
+                // The leader decides: the lease may be in the branch that does not run, or the session may hold the
+                // answer already. Ids are random, so nobody gets this one meanwhile.
+                Err(error) if error.reason == reason::NO_SUCH_LEASE => {}
+                checked => checked?,
+            }
+        }
         // A deposed leader may have caught up meanwhile.
         caller.require(|rights| rights.txn(&request))
     };
@@ -53,10 +64,19 @@ async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Resul
     result
 }
 
+/// The session of a transaction, and the leases of both its branches.
+fn owned_things(request: &TxnRequest) -> BTreeSet<Owned> {
+    let leases = request.operations.iter().chain(&request.otherwise).filter_map(|operation| match &operation.kind {
+        Some(Kind::PutLeased(put)) => Some(Owned::Lease(put.lease_id)),
+        _ => None,
+    });
+    leases.chain(request.session.map(|session| Owned::Session(session.id))).collect()
+}
+
 /// Records a write whose caller has gone before its outcome was known.
-struct WriteRecord<'a> {
-    caller: &'a Caller,
-    what: Option<String>,
+pub struct WriteRecord<'a> {
+    pub caller: &'a Caller,
+    pub what: Option<String>,
 }
 
 impl Drop for WriteRecord<'_> {
@@ -100,6 +120,11 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
         },
         Kind::Add(add) => ("add", &add.tree, [&add.key, NONE]),
         Kind::PutNext(put) => ("put_next", &put.tree, [&put.prefix, NONE]),
+        Kind::AddValue(add) => ("add_value", &add.tree, [&add.key, NONE]),
+        Kind::RemoveValue(remove) => ("remove_value", &remove.tree, [&remove.key, NONE]),
+        Kind::RemoveValues(remove) => ("remove_values", &remove.tree, [&remove.key, NONE]),
+        Kind::KeepPrevious(keep) => ("keep_previous", &keep.tree, [if keep.keep { b"on" } else { b"off" }, NONE]),
+        Kind::GetValues(_) => return None,
         Kind::CreateTree(create) => ("create_tree", &create.tree, [NONE; 2]),
         Kind::DropTree(drop) => ("drop_tree", &drop.tree, [NONE; 2]),
         Kind::RenameTree(rename) => ("rename_tree", &rename.tree, [rename.new_name.as_bytes(), NONE]),
@@ -107,8 +132,8 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
     })
 }
 
-/// The caller as the owner of a session: 64 bits of the SHA-256 of its name, or 0 unless it is a user.
-fn owner_id(caller: &Caller) -> u64 {
+/// The caller as the owner of a session or lease: 64 bits of the SHA-256 of its name, or 0 unless it is a user.
+pub fn owner_id(caller: &Caller) -> u64 {
     if !matches!(caller.who(), Who::Certificate(_) | Who::Token(_)) {
         return 0;
     }
@@ -116,18 +141,29 @@ fn owner_id(caller: &Caller) -> u64 {
     u64::from_le_bytes(*hash.as_ref().first_chunk().expect("a hash has 32 bytes")).max(1)
 }
 
-/// Session ids can be guessed, and a session holds the results of its transactions. So only its owner may use it. A
-/// session from before TLS has no owner, and is left to users who may read and write everything anyway.
-async fn check_owner(node: &Node, caller: &Caller, session_id: u64) -> Result<(), TxnError> {
+/// Something that belongs to a user, by its id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owned {
+    Session(u64),
+    Lease(u64),
+}
+
+/// Session ids can be guessed, and a session holds the results of its transactions. A lock's key shows its lease. So only
+/// the owner may use either. One from before TLS has no owner, and is left to users who may read and write everything
+/// anyway.
+pub async fn check_owner(node: &Node, caller: &Caller, owned: Owned) -> Result<(), TxnError> {
     if caller.with_user(|user| user.is_none())? {
         return Ok(());
     }
-    let owner = node.session_owner(session_id).await?;
+    let (owner, what, begun) = match owned {
+        Owned::Session(id) => (node.session_owner(id).await?, "session", "opened"),
+        Owned::Lease(id) => (node.lease_owner(id).await?, "lease", "granted"),
+    };
     caller.require(|rights| match owner {
         0 if rights.has_all_trees() => Ok(()),
-        0 => Err("use a session that was opened without a certificate or token".to_owned()),
+        0 => Err(format!("use a {what} that was {begun} without a certificate or token")),
         owner if owner == owner_id(caller) => Ok(()),
-        _ => Err("use another user's session".to_owned()),
+        _ => Err(format!("use another user's {what}")),
     })
 }
 
@@ -146,7 +182,7 @@ pub async fn close_session(
     request: CloseSessionRequest,
 ) -> Result<CloseSessionResponse, TxnError> {
     caller.require_current(|_| Ok(())).await?;
-    match check_owner(node, caller, request.session_id).await {
+    match check_owner(node, caller, Owned::Session(request.session_id)).await {
         Err(error) if error.reason == reason::NO_SUCH_SESSION => Ok(CloseSessionResponse { closed: false }),
         Err(error) => Err(error),
         Ok(()) => node.close_session(request).await,
@@ -156,6 +192,6 @@ pub async fn close_session(
 /// Needs no grant: a user who has lost a right must still be able to learn what became of earlier transactions.
 pub async fn resolve(node: &Node, caller: &Caller, request: ResolveRequest) -> Result<ResolveResponse, TxnError> {
     caller.require_current(|_| Ok(())).await?;
-    check_owner(node, caller, request.transaction.unwrap_or_default().id).await?;
+    check_owner(node, caller, Owned::Session(request.transaction.unwrap_or_default().id)).await?;
     node.resolve(request).await
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::{Cursor, ReadError};
-use calamus_proto::v1::{Entry, ReadPoint, ScanRequest, ScanResponse};
+use calamus_proto::v1::{Entry, Range, ReadPoint, ScanRequest, ScanResponse};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::range::KeyRange;
@@ -129,8 +129,7 @@ struct Scan {
 
 impl Scan {
     fn new(request: ScanRequest) -> Result<Scan, TxnError> {
-        let range = KeyRange::from_message(request.range.as_ref())
-            .map_err(|(word, text)| TxnError::invalid(word, format!("the range to scan: {text}")))?;
+        let range = check_range(request.range.as_ref(), "the range to scan")?;
         let ScanRequest { tree, reverse, keys_only, limit, .. } = request;
         Ok(Scan { tree, range, reverse, keys_only, left: (limit > 0).then_some(limit), last: None, done: false })
     }
@@ -192,6 +191,11 @@ pub fn check_tree_name(tree: &str) -> Result<(), TxnError> {
     validate::check_tree(tree).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
 }
 
+/// Rejects a malformed range. `what` begins the message.
+pub fn check_range(range: Option<&Range>, what: &str) -> Result<KeyRange, TxnError> {
+    KeyRange::from_message(range).map_err(|(word, text)| TxnError::invalid(word, format!("{what}: {text}")))
+}
+
 /// Rejects an invalid key.
 pub fn check_key(key: &[u8]) -> Result<(), TxnError> {
     validate::check_key(key, &Limits::default()).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
@@ -215,7 +219,7 @@ pub fn read_failed(error: ReadError) -> TxnError {
         ),
         ReadError::OtherKind(_) => TxnError::invalid(
             reason::TREE_KIND,
-            "this is a multi-value tree, which only programs that embed the engine can read; nothing was read",
+            "this is a multi-value tree; read it with `calamus values list`, or Values.List; nothing was read",
         ),
         other => TxnError::not_committed(
             reason::STORAGE,

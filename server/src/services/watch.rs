@@ -25,7 +25,7 @@ impl Watch for Watches {
         request: Request<WatchBatchesRequest>,
     ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
         require_watch(&request, request.get_ref().watch.clone().unwrap_or_default())?;
-        let started = self.start_batched(request.into_inner().watch.unwrap_or_default()).await;
+        let started = self.start_batched(request.into_inner()).await;
         started.map(Response::new).map_err(|error| of_txn_error(&error))
     }
 }

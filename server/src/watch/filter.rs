@@ -8,10 +8,11 @@ use calamus_engine::replica::feed::{Change, ChangeKind, ChangedValue, FrameChang
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
-    DeleteChange, DeleteRangeChange, KeyBounds, PutChange, TreeCreated, TreeDropped, TreeRenamed, ValueChange,
-    ValuesRemoved, WatchBatch, WatchChange, WatchTransaction,
+    DeleteChange, DeleteRangeChange, KeyBounds, PreviousValue, PutChange, TreeCreated, TreeDropped, TreeRenamed,
+    ValueChange, ValuesRemoved, WatchBatch, WatchChange, WatchTransaction,
 };
 use calamus_replication::leader::execute::range::KeyRange;
+use calamus_replication::leader::previous;
 use prost::Message;
 
 /// The size limit for a message with several changes. The margin keeps the whole message below the client's limit. A
@@ -29,6 +30,8 @@ pub struct Filter {
     pub keys_only: bool,
     /// When watching all trees, include the system trees.
     pub include_system: bool,
+    /// Send what a key held before each put and delete, where the journal has it.
+    pub previous: bool,
 }
 
 impl Filter {
@@ -38,7 +41,7 @@ impl Filter {
         let mut messages: Vec<WatchTransaction> = Vec::new();
         let mut previous_txn = follows;
         for of_txn in new.chunk_by(|a, b| a.txn == b.txn) {
-            let wanted: Vec<&Change> = of_txn.iter().filter(|change| self.wants(frame, change)).collect();
+            let wanted: Vec<_> = self.select(frame, of_txn).collect();
             if wanted.is_empty() {
                 continue;
             }
@@ -49,7 +52,7 @@ impl Filter {
                 wall_time_micros: frame.wall_time_micros(),
                 ..WatchTransaction::default()
             };
-            self.fill(template, &wanted, frame, CHANGES_BYTES, &mut messages);
+            self.fill(template, wanted, frame, CHANGES_BYTES, &mut messages);
             previous_txn = txn_id;
         }
         messages
@@ -59,18 +62,18 @@ impl Filter {
     fn fill(
         &self,
         template: WatchTransaction,
-        wanted: &[&Change],
+        wanted: Vec<(&Change, Kind)>,
         frame: &FrameChanges,
         max_bytes: usize,
         messages: &mut Vec<WatchTransaction>,
     ) {
         let mut message = template.clone();
         let (mut tree_indexes, mut bytes) = (HashMap::new(), 0);
-        for change in wanted {
+        for (change, kind) in wanted {
             let name = &frame.trees()[usize::from(change.tree)];
             let next = tree_indexes.len();
             let tree = *tree_indexes.entry(change.tree).or_insert(next);
-            let change = WatchChange { tree: tree as u32, kind: Some(self.kind(name, &change.kind)) };
+            let change = WatchChange { tree: tree as u32, kind: Some(kind) };
             // Allow for the field tag, the length prefix and one copy of the tree name.
             let size = change.encoded_len() + 8 + name.len();
             if bytes + size > max_bytes && !message.changes.is_empty() {
@@ -93,7 +96,7 @@ impl Filter {
     pub fn batch(&self, frame: &FrameChanges, new: &[Change]) -> WatchBatch {
         let mut batch = WatchBatch { wall_time_micros: frame.wall_time_micros(), ..WatchBatch::default() };
         let (mut tree_indexes, mut keys_and_values) = (vec![None; frame.trees().len()], Vec::new());
-        for change in new.iter().filter(|change| self.wants(frame, change)) {
+        for (change, kind) in self.select(frame, new) {
             if batch.txn_ids.last() != Some(&change.txn.0) {
                 batch.txn_ids.push(change.txn.0);
                 batch.change_counts.push(0);
@@ -103,7 +106,7 @@ impl Filter {
                 batch.trees.push(frame.trees()[usize::from(change.tree)].clone());
                 batch.trees.len() as u32 - 1
             });
-            match self.kind(&frame.trees()[usize::from(change.tree)], &change.kind) {
+            match kind {
                 Kind::Put(PutChange { key, value }) => {
                     batch.put_trees.push(tree + 1);
                     batch.key_lengths.push(key.len() as u32);
@@ -119,11 +122,29 @@ impl Filter {
         WatchBatch { keys_and_values: keys_and_values.concat().into(), ..batch }
     }
 
+    /// The matching changes as messages. A previous value comes with the change that replaced it, and only with that.
+    fn select<'a>(&'a self, frame: &'a FrameChanges, new: &'a [Change]) -> impl Iterator<Item = (&'a Change, Kind)> {
+        let wanted = new.iter().enumerate().filter(|(_, change)| self.wants(frame, change));
+        wanted.flat_map(move |(at, change)| {
+            let before = self.previous.then(|| previous::before(frame, new, at)).flatten();
+            let before = before.map(|(version, value)| PreviousValue { version, value: self.value(value) });
+            let mut kind = self.kind(&change.kind);
+            if let Kind::Put(PutChange { value, .. }) = &mut kind {
+                *value = calamus_etcd::value_of(&frame.trees()[usize::from(change.tree)], std::mem::take(value));
+            }
+            before.map(Kind::Previous).into_iter().chain([kind]).map(move |kind| (change, kind))
+        })
+    }
+
+    fn value(&self, value: &ChangedValue) -> Bytes {
+        if self.keys_only { Bytes::new() } else { value.to_bytes() }
+    }
+
     /// Whether a change of `frame` matches.
     pub fn wants(&self, frame: &FrameChanges, change: &Change) -> bool {
         let name = frame.trees()[usize::from(change.tree)].as_str();
         let wants_tree = |name: &str| match &self.tree {
-            _ if name == crate::access::policy::TREE => false,
+            _ if name == crate::access::policy::TREE || name == previous::TREE => false,
             Some(tree) => tree == name,
             None => self.include_system || !name.starts_with('$'),
         };
@@ -155,14 +176,11 @@ impl Filter {
         begins_before_the_end && ends_after_the_start && !self.range.is_empty()
     }
 
-    fn kind(&self, tree: &str, kind: &ChangeKind) -> Kind {
-        let value_of = |value: &ChangedValue| {
-            if self.keys_only { Bytes::new() } else { calamus_etcd::value_of(tree, value.to_bytes()) }
-        };
+    fn kind(&self, kind: &ChangeKind) -> Kind {
         // In a multi-value tree the value identifies the change just as the key does, so `keys_only` keeps it.
         let member = |key: &Bytes, value: &ChangedValue| ValueChange { key: key.clone(), value: value.to_bytes() };
         match kind {
-            ChangeKind::Put { key, value } => Kind::Put(PutChange { key: key.clone(), value: value_of(value) }),
+            ChangeKind::Put { key, value } => Kind::Put(PutChange { key: key.clone(), value: self.value(value) }),
             ChangeKind::Delete { key } => Kind::Delete(DeleteChange { key: key.clone() }),
             ChangeKind::DeleteRange { range } => Kind::DeleteRange(DeleteRangeChange { range: Some(bounds(range)) }),
             ChangeKind::CreateTree { multi } => Kind::TreeCreated(TreeCreated { many_values: *multi }),

@@ -29,7 +29,7 @@ fn filter(tree: &str, prefix: &str) -> Filter {
     let range = calamus_proto::v1::Range { prefix: prefix.to_owned().into(), ..Default::default() };
     let tree = Some(tree.to_owned()).filter(|tree| !tree.is_empty());
     let range = KeyRange::from_message(Some(&range)).unwrap();
-    Filter { tree, range, keys_only: false, include_system: false }
+    Filter { tree, range, keys_only: false, include_system: false, previous: false }
 }
 
 fn sent(filter: &Filter, frames: &[(FrameChanges, usize)]) -> Vec<WatchTransaction> {
@@ -117,10 +117,10 @@ fn a_transaction_larger_than_a_message_continues_in_the_next() {
         }
     }]);
     let (filter, (frame, new)) = (filter("", ""), &frames[0]);
-    let wanted: Vec<&Change> = frame.last(*new).iter().collect();
+    let wanted = filter.select(frame, frame.last(*new)).collect();
     let mut parts = Vec::new();
     let template = WatchTransaction { txn_id: 1, ..WatchTransaction::default() };
-    filter.fill(template, &wanted, frame, 500, &mut parts);
+    filter.fill(template, wanted, frame, 500, &mut parts);
     assert!(parts.len() > 5 && parts.iter().rev().skip(1).all(|part| part.more) && !parts.last().unwrap().more);
     assert!(parts.iter().all(|part| part.encoded_len() < 700));
     let whole = filter.messages(frame, frame.last(*new), 0);

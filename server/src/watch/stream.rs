@@ -11,8 +11,8 @@ use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    Consistency, WatchBatchList, WatchBatchesResponse, WatchBegin, WatchEnd, WatchNotHeld, WatchOtherTimeline,
-    WatchPosition, WatchProgress, WatchRequest, WatchResponse, watch_end,
+    Consistency, WatchBatchList, WatchBatchesRequest, WatchBatchesResponse, WatchBegin, WatchEnd, WatchNotHeld,
+    WatchOtherTimeline, WatchPosition, WatchProgress, WatchRequest, WatchResponse, watch_end,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -115,22 +115,22 @@ impl Watches {
     /// If the request is invalid, or if it starts at "now" and the linearizable read fails.
     pub async fn start(&self, request: WatchRequest) -> Result<WatchStream, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(request, Outlet::Single(sender)).await?;
+        self.spawn(request, false, Outlet::Single(sender)).await?;
         Ok(ReceiverStream::new(receiver))
     }
 
     /// As [`Self::start`], with many transactions in one message.
     pub(crate) async fn start_batched(
         &self,
-        request: WatchRequest,
+        request: WatchBatchesRequest,
     ) -> Result<BoxStream<WatchBatchesResponse>, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(request, Outlet::Batched(sender)).await?;
+        self.spawn(request.watch.unwrap_or_default(), request.previous, Outlet::Batched(sender)).await?;
         Ok(Box::pin(ReceiverStream::new(receiver)))
     }
 
-    async fn spawn(&self, request: WatchRequest, outlet: Outlet) -> Result<(), TxnError> {
-        let filter = filter_of(&request)?;
+    async fn spawn(&self, request: WatchRequest, previous: bool, outlet: Outlet) -> Result<(), TxnError> {
+        let filter = filter_of(&request, previous)?;
         let start = match request.start {
             Some(Start::Now(_)) => {
                 let (snapshot, _) = self.node.read(Consistency::Linearizable).await?;
@@ -156,7 +156,7 @@ impl Watches {
     }
 }
 
-fn filter_of(request: &WatchRequest) -> Result<Filter, TxnError> {
+fn filter_of(request: &WatchRequest, previous: bool) -> Result<Filter, TxnError> {
     let tree = Some(request.tree.clone()).filter(|tree| !tree.is_empty());
     if let Some(name) =
         tree.as_deref().filter(|name| !(request.include_system && name.starts_with('$') || *name == calamus_etcd::KEYS))
@@ -165,7 +165,7 @@ fn filter_of(request: &WatchRequest) -> Result<Filter, TxnError> {
     }
     let range = KeyRange::from_message(request.range.as_ref())
         .map_err(|(word, text)| TxnError::invalid(word, format!("the range to watch: {text}")))?;
-    Ok(Filter { tree, range, keys_only: request.keys_only, include_system: request.include_system })
+    Ok(Filter { tree, range, keys_only: request.keys_only, include_system: request.include_system, previous })
 }
 
 struct Watcher {

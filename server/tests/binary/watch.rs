@@ -278,7 +278,7 @@ async fn batches_deliver_what_single_messages_do() {
 
     let mut raw = WatchClient::connect(format!("http://{}", node.address)).await.unwrap();
     let watch = Some(WatchRequest { start: Some(Start::Oldest(WatchOldest {})), ..WatchRequest::default() });
-    let mut raw = raw.watch_batches(WatchBatchesRequest { watch }).await.unwrap().into_inner();
+    let mut raw = raw.watch_batches(WatchBatchesRequest { watch, previous: false }).await.unwrap().into_inner();
     raw.message().await.expect("it begins");
     assert!(matches!(raw.message().await.unwrap().unwrap().content, Some(Content::List(_))));
     drop(raw);

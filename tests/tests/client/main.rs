@@ -8,8 +8,11 @@ mod examples {
     pub mod mirror;
     pub mod transfer;
 }
+mod leases;
+mod previous;
 mod released;
 mod released_paths;
+mod values;
 
 use std::collections::BTreeSet;
 

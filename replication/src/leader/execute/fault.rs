@@ -7,6 +7,10 @@ use super::RunError;
 use crate::error::{TxnError, reason};
 use crate::layer::LayerError;
 
+const OTHER_KIND: &str = "the tree is of the other kind: add_value, remove_value, remove_values, get_values, has_value and \
+                          lacks_value need a multi-value tree, and put, get, scan, add, put_next and a guard on the \
+                          value need a plain one; use another operation or tree";
+
 /// A failure of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Fault {
@@ -97,12 +101,8 @@ impl From<BatchError> for Fault {
             BatchError::ForgottenReader { .. } | BatchError::NoMemory { .. } => (reason::OVERLOADED, true),
             _ => (reason::STORAGE, true),
         };
-        Fault {
-            reason: word,
-            text: error.to_string(),
-            retryable,
-            too_large: word == reason::TXN_TOO_LARGE,
-            exact: None,
-        }
+        // The engine's messages name its own methods.
+        let text = if word == reason::TREE_KIND { OTHER_KIND.to_owned() } else { error.to_string() };
+        Fault { reason: word, text, retryable, too_large: word == reason::TXN_TOO_LARGE, exact: None }
     }
 }

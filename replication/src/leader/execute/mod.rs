@@ -7,13 +7,14 @@
 //!
 //! For guards, a missing key has version 0 and equals no value. A missing tree has no keys.
 //!
-//! `put`, `add` and `put_next` create a missing tree, unless `tree_must_exist` is set. `create_tree` and `drop_tree`
+//! `put`, `add`, `put_next` and `add_value` create a missing tree, unless `tree_must_exist` is set. `create_tree` and `drop_tree`
 //! report whether they changed anything. All other operations fail on a missing tree.
 
 mod fault;
 pub mod range;
 pub mod text;
 pub mod validate;
+mod values;
 
 #[cfg(test)]
 mod execute_test;
@@ -22,7 +23,7 @@ mod validate_test;
 
 use bytes::Bytes;
 use calamus_engine::tree::btree::{ReadError, Value};
-use calamus_engine::txn::Batch;
+use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
@@ -38,6 +39,7 @@ use self::range::KeyRange;
 use self::text::{key_text, kind_name};
 use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
 use super::layers::Hosted;
+use super::previous::Keepers;
 use crate::error::{TxnError, reason};
 
 pub(crate) use fault::{batch_fault, batch_run_error};
@@ -69,7 +71,7 @@ pub fn is_short(request: &TxnRequest) -> bool {
         matches!(
             operation.kind,
             Some(Kind::Put(_) | Kind::Delete(_) | Kind::Get(_) | Kind::Add(_) | Kind::Layer(_) | Kind::PutLeased(_))
-        )
+        ) || matches!(operation.kind, Some(Kind::AddValue(_) | Kind::RemoveValue(_)))
     };
     steps(request) <= MOST && request.operations.iter().chain(&request.otherwise).all(touches_one_key)
 }
@@ -142,11 +144,16 @@ fn all_hold(batch: &Batch, guards: &[Guard]) -> Result<bool, Fault> {
 }
 
 fn holds(batch: &Batch, guard: &Guard) -> Result<bool, Fault> {
-    let entry = batch.get(&guard.tree, &guard.key)?;
+    let version = || match batch.get(&guard.tree, &guard.key) {
+        Err(BatchError::Read(ReadError::OtherKind(_))) => values::version(batch, &guard.tree, &guard.key),
+        found => Ok(found?.map_or(0, |entry| entry.version.0)),
+    };
     match guard.condition.as_ref().expect("validated") {
-        Condition::Exists(exists) => Ok(entry.is_some() == *exists),
-        Condition::Version(compare) => Ok(version_holds(entry.map_or(0, |entry| entry.version.0), *compare)),
-        Condition::ValueEquals(expected) => match entry {
+        Condition::Exists(exists) => Ok((version()? != 0) == *exists),
+        Condition::Version(compare) => Ok(version_holds(version()?, *compare)),
+        Condition::HasValue(value) => Ok(batch.contains(&guard.tree, &guard.key, value)?),
+        Condition::LacksValue(value) => Ok(!batch.contains(&guard.tree, &guard.key, value)?),
+        Condition::ValueEquals(expected) => match batch.get(&guard.tree, &guard.key)? {
             None => Ok(false),
             Some(entry) => Ok(equals(&entry.value, expected)?),
         },
@@ -265,32 +272,42 @@ fn run_operation(
     batch: &mut Batch,
     operation: &Operation,
     budget: &mut ResultBudget,
-    layers: Option<&mut Hosted>,
+    mut layers: Option<&mut Hosted>,
 ) -> Result<ResultKind, Fault> {
-    let layers = || layers.ok_or_else(|| Fault::new(reason::BAD_OPERATION, "only a node's merger runs this operation"));
+    let mut uncached = Keepers::default();
+    let keepers = layers.as_deref_mut().map_or(&mut uncached, Hosted::keepers);
     match operation.kind.as_ref().expect("validated") {
-        Kind::Put(operation) => put(batch, operation),
-        Kind::Delete(operation) => delete(batch, operation),
+        Kind::Put(operation) => put(batch, keepers, operation),
+        Kind::Delete(operation) => delete(batch, keepers, operation),
         Kind::DeleteRange(operation) => delete_range(batch, operation),
         Kind::Get(operation) => get(batch, operation, budget),
         Kind::Scan(operation) => scan(batch, operation, budget),
-        Kind::Add(operation) => add(batch, operation),
-        Kind::PutNext(operation) => put_next(batch, operation, budget),
+        Kind::Add(operation) => add(batch, keepers, operation),
+        Kind::PutNext(operation) => put_next(batch, keepers, operation, budget),
+        Kind::AddValue(operation) => values::add(batch, operation),
+        Kind::RemoveValue(operation) => values::remove(batch, operation),
+        Kind::RemoveValues(operation) => values::remove_range(batch, operation),
+        Kind::GetValues(operation) => values::get(batch, operation, budget),
+        Kind::KeepPrevious(operation) => Ok(tree_result(keepers.set(batch, &operation.tree, operation.keep)?)),
         Kind::CreateTree(operation) => Ok(tree_result(batch.create_tree(&operation.tree)?)),
         Kind::DropTree(operation) => Ok(tree_result(batch.drop_tree(&operation.tree)?)),
         Kind::RenameTree(operation) => rename_tree(batch, operation),
-        Kind::Session(operation) => Ok(ResultKind::Session(layers()?.run_session(batch, operation)?)),
+        Kind::Session(operation) => Ok(ResultKind::Session(hosted(layers)?.run_session(batch, operation)?)),
         Kind::Layer(operation) => {
-            let response = layers()?.run(batch, operation)?;
+            let response = hosted(layers)?.run(batch, operation)?;
             budget.take(response.len())?;
             Ok(ResultKind::Layer(LayerResult { response }))
         }
         Kind::PutLeased(operation) => {
-            let result = put(batch, operation.put.as_ref().expect("validated"))?;
-            layers()?.bind(batch, operation)?;
+            let result = put(batch, keepers, operation.put.as_ref().expect("validated"))?;
+            hosted(layers)?.bind(batch, operation)?;
             Ok(result)
         }
     }
+}
+
+fn hosted(layers: Option<&mut Hosted>) -> Result<&mut Hosted, Fault> {
+    layers.ok_or_else(|| Fault::new(reason::BAD_OPERATION, "only a node's merger runs this operation"))
 }
 
 fn tree_result(changed: bool) -> ResultKind {
@@ -305,19 +322,19 @@ fn need_tree(batch: &Batch, tree: &str) -> Result<(), Fault> {
     if batch.tree_exists(tree)? { Ok(()) } else { Err(no_such_tree(tree)) }
 }
 
-fn put(batch: &mut Batch, put: &Put) -> Result<ResultKind, Fault> {
+fn put(batch: &mut Batch, keepers: &mut Keepers, put: &Put) -> Result<ResultKind, Fault> {
     if put.tree_must_exist {
         need_tree(batch, &put.tree)?;
     } else {
         batch.create_tree(&put.tree)?;
     }
-    let previous = batch.put(&put.tree, &put.key, &put.value)?;
+    let previous = keepers.put(batch, &put.tree, &put.key, &put.value)?;
     Ok(ResultKind::Put(PutResult { previous_version: previous.map_or(0, |version| version.0) }))
 }
 
-fn delete(batch: &mut Batch, delete: &Delete) -> Result<ResultKind, Fault> {
+fn delete(batch: &mut Batch, keepers: &mut Keepers, delete: &Delete) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
-    let previous = batch.delete(&delete.tree, &delete.key)?;
+    let previous = keepers.delete(batch, &delete.tree, &delete.key)?;
     Ok(ResultKind::Delete(DeleteResult { previous_version: previous.map_or(0, |version| version.0) }))
 }
 
@@ -379,7 +396,7 @@ fn scan(batch: &Batch, scan: &ScanOperation, budget: &mut ResultBudget) -> Resul
     Ok(ResultKind::Scan(ScanResult { entries, more }))
 }
 
-fn add(batch: &mut Batch, add: &Add) -> Result<ResultKind, Fault> {
+fn add(batch: &mut Batch, keepers: &mut Keepers, add: &Add) -> Result<ResultKind, Fault> {
     batch.create_tree(&add.tree)?;
     let current = match batch.get(&add.tree, &add.key)? {
         None => 0,
@@ -404,11 +421,16 @@ fn add(batch: &mut Batch, add: &Add) -> Result<ResultKind, Fault> {
         );
         return Err(Fault::new(reason::OVERFLOW, text));
     };
-    batch.put(&add.tree, &add.key, &value.to_le_bytes())?;
+    keepers.put(batch, &add.tree, &add.key, &value.to_le_bytes())?;
     Ok(ResultKind::Add(AddResult { value }))
 }
 
-fn put_next(batch: &mut Batch, put: &PutNext, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+fn put_next(
+    batch: &mut Batch,
+    keepers: &mut Keepers,
+    put: &PutNext,
+    budget: &mut ResultBudget,
+) -> Result<ResultKind, Fault> {
     budget.take_entry(put.prefix.len() + NUMBER_BYTES)?;
     batch.create_tree(&put.tree)?;
     let Some(number) = last_number(batch, put, budget)?.checked_add(1) else {
@@ -416,7 +438,7 @@ fn put_next(batch: &mut Batch, put: &PutNext, budget: &mut ResultBudget) -> Resu
         return Err(Fault::new(reason::OVERFLOW, text));
     };
     let key = numbered(&put.prefix, number);
-    batch.put(&put.tree, &key, &put.value)?;
+    keepers.put(batch, &put.tree, &key, &put.value)?;
     Ok(ResultKind::PutNext(PutNextResult { key, number }))
 }
 

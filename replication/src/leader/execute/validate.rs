@@ -4,7 +4,7 @@
 //! | limit | value |
 //! | --- | --- |
 //! | key, range prefix | 1 byte to 2 KiB; a `put_next` prefix must leave 8 bytes for the number |
-//! | value | 8 MiB |
+//! | value | 8 MiB; in a multi-value tree, 1 byte to 2 KiB |
 //! | whole transaction | 16 MiB |
 //! | tree name | 1 to 255 bytes of UTF-8; names that begin with `$` are reserved |
 //! | entries of a scan in a transaction | 1,000 |
@@ -13,7 +13,9 @@
 use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
-use calamus_proto::v1::{Guard, Operation, PutLeased, SessionOperation, TxnRequest, guard, version_compare};
+use calamus_proto::v1::{
+    AddValue, Guard, Operation, PutLeased, Range, RemoveValue, SessionOperation, TxnRequest, guard, version_compare,
+};
 
 use super::range::KeyRange;
 use super::text::{key_text, kind_name};
@@ -102,6 +104,7 @@ fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Rejection> {
             return Err((reason::BAD_GUARD, "it has no condition; give exists, value_equals or version".to_owned()));
         }
         Some(guard::Condition::Exists(_)) => 0,
+        Some(guard::Condition::HasValue(value) | guard::Condition::LacksValue(value)) => check_member(value, limits)?,
         Some(guard::Condition::ValueEquals(value)) => check_value(value, limits)?,
         Some(guard::Condition::Version(compare)) => match version_compare::Operator::try_from(compare.operator) {
             Ok(version_compare::Operator::Unspecified) | Err(_) => {
@@ -123,26 +126,27 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
             check_name(&put.tree, limits)? + check_key(&put.key, limits)? + check_value(&put.value, limits)?
         }
         Some(Kind::Delete(delete)) => check_name(&delete.tree, limits)? + check_key(&delete.key, limits)?,
-        Some(Kind::DeleteRange(delete)) => {
-            let range = KeyRange::from_message(delete.range.as_ref())?;
-            check_name(&delete.tree, limits)? + range.start().len() + range.end().map_or(0, <[u8]>::len)
-        }
+        Some(Kind::DeleteRange(delete)) => check_range(delete.range.as_ref())? + check_name(&delete.tree, limits)?,
         Some(Kind::Get(get)) => check_name(&get.tree, limits)? + check_key(&get.key, limits)?,
         Some(Kind::Scan(scan)) => {
-            if scan.limit > MAX_SCAN_ENTRIES {
-                let text = format!(
-                    "its limit of {} is more than {MAX_SCAN_ENTRIES}, the most in a transaction; take a lower one",
-                    scan.limit
-                );
-                return Err((reason::BAD_OPERATION, text));
-            }
-            let range = KeyRange::from_message(scan.range.as_ref())?;
-            check_name(&scan.tree, limits)? + range.start().len() + range.end().map_or(0, <[u8]>::len)
+            check_limit(scan.limit)?;
+            check_range(scan.range.as_ref())? + check_name(&scan.tree, limits)?
         }
         Some(Kind::Add(add)) => check_name(&add.tree, limits)? + check_key(&add.key, limits)?,
         Some(Kind::PutNext(put)) => {
             check_name(&put.tree, limits)? + check_prefix(&put.prefix, limits)? + check_value(&put.value, limits)?
         }
+        Some(Kind::AddValue(AddValue { tree, key, value }) | Kind::RemoveValue(RemoveValue { tree, key, value })) => {
+            check_name(tree, limits)? + check_key(key, limits)? + check_member(value, limits)?
+        }
+        Some(Kind::RemoveValues(remove)) => {
+            check_name(&remove.tree, limits)? + check_key(&remove.key, limits)? + check_range(remove.range.as_ref())?
+        }
+        Some(Kind::GetValues(get)) => {
+            check_limit(get.limit)?;
+            check_name(&get.tree, limits)? + check_key(&get.key, limits)? + check_range(get.range.as_ref())?
+        }
+        Some(Kind::KeepPrevious(keep)) => check_tree(&keep.tree)?,
         Some(Kind::CreateTree(create)) => check_name(&create.tree, limits)?,
         Some(Kind::DropTree(drop)) => check_name(&drop.tree, limits)?,
         Some(Kind::PutLeased(_)) => return Err((reason::BAD_OPERATION, "it has no put; give one".to_owned())),
@@ -228,4 +232,30 @@ fn check_value(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
         return Err((reason::VALUE_TOO_LARGE, text));
     }
     Ok(value.len())
+}
+
+/// Checks a value of a multi-value tree.
+fn check_member(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
+    if (1..=limits.key_bytes).contains(&value.len()) {
+        return Ok(value.len());
+    }
+    let text = format!(
+        "the value has {} bytes; the values of a multi-value tree are sorted like keys, so give 1 to {} bytes",
+        value.len(),
+        limits.key_bytes
+    );
+    Err((if value.is_empty() { reason::BAD_OPERATION } else { reason::VALUE_TOO_LARGE }, text))
+}
+
+fn check_range(range: Option<&Range>) -> Result<usize, Rejection> {
+    KeyRange::from_message(range).map(|range| range.start().len() + range.end().map_or(0, <[u8]>::len))
+}
+
+fn check_limit(limit: u32) -> Result<(), Rejection> {
+    if limit <= MAX_SCAN_ENTRIES {
+        return Ok(());
+    }
+    let text =
+        format!("its limit of {limit} is more than {MAX_SCAN_ENTRIES}, the most in a transaction; take a lower one");
+    Err((reason::BAD_OPERATION, text))
 }

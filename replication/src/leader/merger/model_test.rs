@@ -88,6 +88,7 @@ fn text(bytes: &[u8]) -> String {
 fn model_guard(map: &Map, guard: &Guard) -> bool {
     let entry = map.get(&text(&guard.key));
     match guard.condition.as_ref().unwrap() {
+        Condition::HasValue(_) | Condition::LacksValue(_) => panic!("the model has no multi-value trees"),
         Condition::Exists(exists) => entry.is_some() == *exists,
         Condition::ValueEquals(value) => entry.is_some_and(|entry| entry.0 == *value),
         Condition::Version(compare) => {

@@ -90,6 +90,9 @@ impl Fake {
         let holds = |guard: &Guard| {
             let found = state.map.get(&(guard.tree.clone(), guard.key.clone()));
             match guard.condition.as_ref().unwrap() {
+                guard::Condition::HasValue(_) | guard::Condition::LacksValue(_) => {
+                    panic!("the fake node has no multi-value trees")
+                }
                 guard::Condition::Exists(exists) => found.is_some() == *exists,
                 guard::Condition::ValueEquals(value) => found.is_some_and(|(found, _)| found == value),
                 guard::Condition::Version(_) => panic!("the fake node does not compare versions"),
@@ -303,6 +306,17 @@ impl ranges_server::Ranges for Fake {
         let range = request.range.unwrap();
         let next = state.keys_in(&request.tree, &range).into_iter().nth(state.range_part).map(|(_, key)| key);
         let rest = next.clone().map(|start| Range { start, ..range.clone() });
-        Ok(Response::new(SplitResponse { first: Some(Range { end: next.unwrap_or(range.end), ..range }), rest }))
+        Ok(Response::new(SplitResponse {
+            first: Some(Range { end: next.unwrap_or(range.end), ..range }),
+            rest,
+            values: None,
+        }))
+    }
+
+    async fn count(
+        &self,
+        _: Request<calamus_proto::v1::CountRequest>,
+    ) -> Result<Response<calamus_proto::v1::CountResponse>, Status> {
+        Err(Status::unimplemented("Count"))
     }
 }

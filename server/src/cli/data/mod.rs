@@ -6,11 +6,14 @@
 
 mod args;
 pub(super) mod bytes;
+pub(super) mod count;
 mod del;
 pub(super) mod dump;
 mod get;
 mod input;
 mod load;
+pub(super) mod lock;
+pub(super) mod previous;
 mod put;
 mod scan;
 mod session;
@@ -18,6 +21,7 @@ mod spreadsheet;
 pub(super) mod trees;
 mod txn;
 mod txn_json;
+pub(super) mod values;
 
 #[cfg(test)]
 mod data_test;

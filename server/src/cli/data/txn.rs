@@ -92,7 +92,9 @@ fn quote_integers(mut json: &[u8]) -> Vec<u8> {
         let is_value = matches!(first, b'"' | b'-' | b'0'..=b'9') && matches!(values.next(), Some(Ok(_)));
         let (token, rest) = json.split_at(if is_value { values.byte_offset() } else { 1 });
         let is_integer = token.iter().all(|byte| matches!(byte, b'-' | b'0'..=b'9'));
-        if is_integer && matches!(name, b"key" | b"value" | b"prefix" | b"start" | b"end") {
+        if is_integer
+            && matches!(name, b"key" | b"value" | b"has_value" | b"lacks_value" | b"prefix" | b"start" | b"end")
+        {
             quoted.extend([b"\"", token, b"\""].concat());
         } else {
             quoted.extend(token);

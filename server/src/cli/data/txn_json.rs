@@ -22,7 +22,10 @@ pub(super) const HELP: &str = r#"The transaction is one JSON object. If all guar
 Versions compare with equal, not_equal, less or greater; a missing key has version 0.
 Operations: put {tree, key, value, tree_must_exist?}; delete {tree, key}; delete_range {tree, RANGE}; get {tree, key};
 scan {tree, RANGE, limit?, reverse?}; add {tree, key, amount}; put_next {tree, prefix, value}; create_tree {tree};
-drop_tree {tree}; rename_tree {tree, new_name}. RANGE is prefix, or start and end, each optional.
+drop_tree {tree}; rename_tree {tree, new_name}; put_leased {tree, key, value, lease}; keep_previous {tree, keep}.
+RANGE is prefix, or start and end, each optional.
+For multi-value trees: add_value and remove_value {tree, key, value}; remove_values {tree, key, RANGE};
+get_values {tree, key, RANGE, limit?, reverse?}; and the guards "has_value": "v" and "lacks_value": "v".
 An integer as a key or value means its digits. For binary data, add _hex to the field name: "key_hex": "00ff".
 The result is JSON. Exit code 4 means that a guard failed. With --idempotent, a guard that fails on a retry gives exit code 3
 (outcome unknown), because the earlier attempt may have committed."#;
@@ -46,6 +49,10 @@ struct GuardForm {
     value: Option<String>,
     value_hex: Option<String>,
     version: Option<VersionForm>,
+    has_value: Option<String>,
+    has_value_hex: Option<String>,
+    lacks_value: Option<String>,
+    lacks_value_hex: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -70,6 +77,12 @@ enum OperationForm {
     CreateTree(OperationFields),
     DropTree(OperationFields),
     RenameTree(OperationFields),
+    PutLeased(OperationFields),
+    KeepPrevious(OperationFields),
+    AddValue(OperationFields),
+    RemoveValue(OperationFields),
+    RemoveValues(OperationFields),
+    GetValues(OperationFields),
 }
 
 /// The fields of all operations. Each operation takes out the ones that it uses, and any that remain are an error.
@@ -93,6 +106,8 @@ struct OperationFields {
     limit: Option<u32>,
     reverse: Option<bool>,
     new_name: Option<String>,
+    lease: Option<u64>,
+    keep: Option<bool>,
 }
 
 fn required(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec<u8>, String> {
@@ -118,15 +133,25 @@ impl Description {
 impl GuardForm {
     fn into_guard(self) -> Result<Guard, String> {
         let (tree, key) = (self.tree, required("key", self.key, self.key_hex)?);
-        Ok(match (self.exists, from_json("value", self.value, self.value_hex)?, self.version) {
-            (Some(true), None, None) => Guard::exists(tree, key),
-            (Some(false), None, None) => Guard::missing(tree, key),
-            (None, Some(value), None) => Guard::value(tree, key, value),
-            (None, None, Some(VersionForm::Equal(version))) => Guard::version(tree, key, Compare::Equal, version),
-            (None, None, Some(VersionForm::NotEqual(version))) => Guard::version(tree, key, Compare::NotEqual, version),
-            (None, None, Some(VersionForm::Less(version))) => Guard::version(tree, key, Compare::Less, version),
-            (None, None, Some(VersionForm::Greater(version))) => Guard::version(tree, key, Compare::Greater, version),
-            _ => return Err("a guard needs exactly one of `exists`, `value` and `version`".to_owned()),
+        let version = |form| match form {
+            VersionForm::Equal(version) => Guard::version(&tree, &key, Compare::Equal, version),
+            VersionForm::NotEqual(version) => Guard::version(&tree, &key, Compare::NotEqual, version),
+            VersionForm::Less(version) => Guard::version(&tree, &key, Compare::Less, version),
+            VersionForm::Greater(version) => Guard::version(&tree, &key, Compare::Greater, version),
+        };
+        let given = [
+            self.exists.map(|exists| if exists { Guard::exists(&tree, &key) } else { Guard::missing(&tree, &key) }),
+            from_json("value", self.value, self.value_hex)?.map(|value| Guard::value(&tree, &key, value)),
+            self.version.map(version),
+            from_json("has_value", self.has_value, self.has_value_hex)?
+                .map(|value| Guard::has_value(&tree, &key, value)),
+            from_json("lacks_value", self.lacks_value, self.lacks_value_hex)?
+                .map(|value| Guard::lacks_value(&tree, &key, value)),
+        ];
+        let mut given = given.into_iter().flatten();
+        let only = given.next().filter(|_| given.next().is_none());
+        only.ok_or_else(|| {
+            "a guard needs exactly one of `exists`, `value`, `version`, `has_value` and `lacks_value`".to_owned()
         })
     }
 }
@@ -149,6 +174,20 @@ impl OperationForm {
             Self::PutNext(f) => {
                 let prefix = required("prefix", f.prefix.take(), f.prefix_hex.take())?;
                 ("put_next", Op::put_next(f.tree(), prefix, f.value()?), f)
+            }
+            Self::PutLeased(f) => {
+                let lease = f.lease.take().ok_or("`lease` is missing")?;
+                ("put_leased", Op::put_leased(f.tree(), f.key()?, f.value()?, lease), f)
+            }
+            Self::KeepPrevious(f) => {
+                ("keep_previous", Op::keep_previous(f.tree(), f.keep.take().ok_or("`keep` is missing")?), f)
+            }
+            Self::AddValue(f) => ("add_value", Op::add_value(f.tree(), f.key()?, f.value()?), f),
+            Self::RemoveValue(f) => ("remove_value", Op::remove_value(f.tree(), f.key()?, f.value()?), f),
+            Self::RemoveValues(f) => ("remove_values", Op::remove_values(f.tree(), f.key()?, f.range()?), f),
+            Self::GetValues(f) => {
+                let (limit, reverse) = (f.limit.take().and_then(NonZeroU32::new), f.reverse.take() == Some(true));
+                ("get_values", Op::get_values(f.tree(), f.key()?, f.range()?, limit, reverse), f)
             }
             Self::CreateTree(f) => ("create_tree", Op::create_tree(f.tree()), f),
             Self::DropTree(f) => ("drop_tree", Op::drop_tree(f.tree()), f),
@@ -214,6 +253,11 @@ fn result(result: OpResult, hex: bool) -> Value {
             json!({ "put_next": with_bytes(json!({ "number": number }), "key", &key, hex) })
         }
         OpResult::Tree { changed } => json!({ "tree": { "changed": changed } }),
+        OpResult::ValuesChanged { count } => json!({ "values_changed": { "count": count } }),
+        OpResult::Values { found, more } => {
+            let values: Value = found.values.iter().map(|value| with_bytes(json!({}), "value", value, hex)).collect();
+            json!({ "get_values": { "values": values, "more": more, "count": found.count, "version": found.version } })
+        }
         _ => Value::Null,
     }
 }

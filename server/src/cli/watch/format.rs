@@ -2,15 +2,25 @@
 
 use std::fmt::Write;
 
-use calamus_client::WatchedTxn;
 use calamus_client::proto::watch_change::Kind;
 use calamus_client::proto::{KeyBounds, WatchChange};
+use calamus_client::{Previous, WatchedTxn};
 use serde_json::{Map, Value, json};
 
 use crate::cli::data::bytes::{escape, set_json, to_hex};
 
-/// `TXN  TREE  what  key  value`, separated by tabs.
-pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool) -> String {
+/// The changes, each with what its key held before. That is `None` where it was not asked for, or does not apply.
+fn changes(txn: &WatchedTxn, previous: bool) -> impl Iterator<Item = (&str, &WatchChange, Option<Previous>)> {
+    let messages = txn.changes.iter().filter(|(_, change)| !matches!(change.kind, Some(Kind::Previous(_))));
+    let mut befores = previous.then(|| txn.changes_with_previous().map(|(.., before)| before));
+    messages.map(move |(tree, change)| {
+        let applies = matches!(change.kind, Some(Kind::Put(_) | Kind::Delete(_)));
+        (tree.as_str(), change, befores.as_mut().and_then(Iterator::next).filter(|_| applies))
+    })
+}
+
+/// `TXN  TREE  what  key  value`, separated by tabs. With `previous`, then `was  value`, `was missing` or `was unknown`.
+pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool) -> String {
     let show = if hex { to_hex } else { escape };
     let bounds = |range: &Option<KeyBounds>| {
         let range = range.clone().unwrap_or_default();
@@ -19,7 +29,7 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool) -> String {
         format!("{start}, {end}{}", if range.end_included { "]" } else { ")" })
     };
     let mut text = String::new();
-    for (tree, WatchChange { kind, .. }) in &txn.changes {
+    for (tree, WatchChange { kind, .. }, before) in changes(txn, previous) {
         let what = match kind {
             Some(Kind::Put(put)) if keys_only => format!("put\t{}", show(&put.key)),
             Some(Kind::Put(put)) => format!("put\t{}\t{}", show(&put.key), show(&put.value)),
@@ -33,21 +43,29 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool) -> String {
             Some(Kind::ValuesRemoved(value)) => {
                 format!("remove values\t{}\t{}", show(&value.key), bounds(&value.range))
             }
-            None => "a change that this version does not know".to_owned(),
+            Some(Kind::Previous(_)) | None => "a change that this version does not know".to_owned(),
         };
-        writeln!(text, "{}\t{tree}\t{what}", txn.txn_id).expect("writing to a string cannot fail");
+        let was = match before {
+            None => String::new(),
+            Some(Previous::Value { .. }) if keys_only => "\twas present".to_owned(),
+            Some(Previous::Value { value, .. }) => format!("\twas\t{}", show(&value)),
+            Some(Previous::Missing) => "\twas missing".to_owned(),
+            Some(Previous::Unknown) => "\twas unknown".to_owned(),
+        };
+        writeln!(text, "{}\t{tree}\t{what}{was}", txn.txn_id).expect("writing to a string cannot fail");
     }
     text
 }
 
 /// `{"txn_id":..,"wall_time_micros":..,"changes":[{"tree":..,"op":..,"key":..,"value":..}]}`
-pub(super) fn json(txn: &WatchedTxn, hex: bool) -> String {
-    let changes: Vec<Value> = txn.changes.iter().map(|(tree, change)| object(tree, change, hex)).collect();
+pub(super) fn json(txn: &WatchedTxn, hex: bool, previous: bool) -> String {
+    let changes: Vec<Value> =
+        changes(txn, previous).map(|(tree, change, before)| object(tree, change, before, hex)).collect();
     let line = json!({ "txn_id": txn.txn_id, "wall_time_micros": txn.wall_time_micros, "changes": changes });
     format!("{line}\n")
 }
 
-fn object(tree: &str, change: &WatchChange, hex: bool) -> Value {
+fn object(tree: &str, change: &WatchChange, before: Option<Previous>, hex: bool) -> Value {
     let mut object = Map::new();
     object.insert("tree".to_owned(), tree.into());
     let mut set = |op: &str, fields: &[(&str, &[u8])]| {
@@ -78,7 +96,18 @@ fn object(tree: &str, change: &WatchChange, hex: bool) -> Value {
             set("remove_values", &[("key", &value.key)]);
             set_bounds(&mut object, &value.range, hex);
         }
-        None => set("unknown", &[]),
+        Some(Kind::Previous(_)) | None => set("unknown", &[]),
+    }
+    if let Some(before) = before {
+        let version = match before {
+            Previous::Value { value, version } => {
+                set_json(&mut object, "previous", &value, hex);
+                Some(version)
+            }
+            Previous::Missing => Some(0),
+            Previous::Unknown => None,
+        };
+        object.insert("previous_version".to_owned(), version.into());
     }
     Value::Object(object)
 }

@@ -7,7 +7,9 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use calamus_client::{Client, Options, Position, ReadFrom, WatchError, WatchEvent, WatchFrom, WatchOptions};
+use calamus_client::{
+    Change, Client, Options, Position, Previous, ReadFrom, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchedTxn,
+};
 use clap::Args;
 
 use super::common::{say_if_not_there_yet, stdout_failed};
@@ -43,6 +45,9 @@ pub struct WatchArgs {
     /// Omit the values.
     #[arg(long)]
     keys_only: bool,
+    /// Also print what each put and delete replaced. The tree must keep that: see `calamus keep-previous`.
+    #[arg(long)]
+    previous: bool,
     /// Exit after N transactions.
     #[arg(long, value_name = "N")]
     count: Option<u64>,
@@ -84,14 +89,21 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         let advice = "nothing is shown before it; to start with the next commit, omit --from-txn and --position";
         tokio::spawn(say_if_not_there_yet(client.clone(), position.txn_id, advice));
     }
-    let mut watch = client.watch(args.tree.clone().unwrap_or_default(), options);
+    let watch = client.watch(args.tree.clone().unwrap_or_default(), options);
+    let (mut watch, mut warns) = (if args.previous { watch.with_previous() } else { watch }, args.previous);
     let mut saved = None;
     let mut left = args.count;
     while left != Some(0) {
         if let WatchEvent::Txn(txn) = watch.next_event().await.map_err(|error| failed(&error))? {
+            if warns && let Some(tree) = lacks_previous(&txn) {
+                warns = false;
+                let advice = "`calamus keep-previous TREE` makes a plain tree keep them from now on";
+                let _ =
+                    writeln!(io::stderr(), "calamus: txn {} has no previous values for {tree:?}; {advice}", txn.txn_id);
+            }
             let text = match args.client.json {
-                true => format::json(&txn, args.hex),
-                false => format::text(&txn, args.hex, args.keys_only),
+                true => format::json(&txn, args.hex, args.previous),
+                false => format::text(&txn, args.hex, args.keys_only, args.previous),
             };
             match print(&text) {
                 Ok(()) => {}
@@ -111,6 +123,13 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         }
     }
     Ok(Exit::Done)
+}
+
+/// The tree of the first put or delete that came without its previous value.
+fn lacks_previous(txn: &WatchedTxn) -> Option<&str> {
+    txn.changes_with_previous().find_map(|(tree, change, previous)| {
+        (previous == Previous::Unknown && matches!(change, Change::Put { .. } | Change::Delete { .. })).then_some(tree)
+    })
 }
 
 fn print(text: &str) -> io::Result<()> {

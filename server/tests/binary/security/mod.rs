@@ -3,6 +3,7 @@
 mod backups;
 mod commands;
 mod files;
+mod leases;
 mod limits;
 mod pages;
 mod rights;

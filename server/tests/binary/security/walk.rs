@@ -62,8 +62,8 @@ async fn refusal(mut channel: Channel, token: Option<&str>, path: &str, message:
     matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied).then_some(status)
 }
 
-/// A request that touches the tree `t`, the session of the user `data`, or claims to come from `peer`.
-fn request(path: &str, sessions: [u64; 2], peer: &NodeStatus) -> Vec<u8> {
+/// A request that touches the tree `t`, a session or lease of the user `data`, or claims to come from `peer`.
+fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) -> Vec<u8> {
     let (tree, key) = ("t".to_owned(), Bytes::from("k"));
     let txn = Txn::new().put("t", "k", "v").request().clone();
     let watch = v1::WatchRequest {
@@ -85,8 +85,12 @@ fn request(path: &str, sessions: [u64; 2], peer: &NodeStatus) -> Vec<u8> {
         }
         .encode_to_vec(),
         "Ranges/Split" => v1::SplitRequest { tree, range: None }.encode_to_vec(),
+        "Ranges/Count" => v1::CountRequest { tree, ..Default::default() }.encode_to_vec(),
+        "Values/List" => v1::ListValuesRequest { tree, ..Default::default() }.encode_to_vec(),
+        "Leases/Renew" | "Leases/Describe" => v1::LeaseRequest { lease_id: leases[0] }.encode_to_vec(),
+        "Leases/Revoke" => v1::LeaseRequest { lease_id: leases[1] }.encode_to_vec(),
         "Watch/Watch" => watch.encode_to_vec(),
-        "Watch/WatchBatches" => v1::WatchBatchesRequest { watch: Some(watch) }.encode_to_vec(),
+        "Watch/WatchBatches" => v1::WatchBatchesRequest { watch: Some(watch), previous: true }.encode_to_vec(),
         "Cluster/Add" => v1::AddRequest { name: peer.name.clone(), ..Default::default() }.encode_to_vec(),
         "Cluster/Transfer" => v1::TransferRequest { to: "absent".to_owned() }.encode_to_vec(),
         "Auth/SignIn" => v1::SignInRequest { user: "data".to_owned(), password: PASSWORD.to_owned() }.encode_to_vec(),
@@ -104,7 +108,7 @@ fn needs(path: &str) -> &'static str {
         ("Health", _) => "nothing",
         ("Auth", "SignIn") => "tls",
         ("ServerReflection", _) | ("Kv", "ListTrees" | "DescribeTrees") | ("Auth", "WhoAmI") => "any user",
-        ("Kv" | "Ranges" | "Watch", _) => "data",
+        ("Kv" | "Ranges" | "Values" | "Leases" | "Watch", _) => "data",
         ("Cluster", "Status") | ("Monitor", "Activity") => "status",
         ("Cluster" | "Monitor", _) => "membership",
         ("Backup", _) => "backup",
@@ -155,6 +159,8 @@ async fn every_call_refuses_every_caller_that_lacks_its_right() {
     ];
     let data = secure.client(secure.add(role("data", Some("t"), &[])).await).await;
     let sessions = [data.session().await.unwrap().id(), data.session().await.unwrap().id()];
+    let hour = Duration::from_secs(3600);
+    let leases = [data.lease(hour).await.unwrap().id(), data.lease(hour).await.unwrap().id()];
     let token = async |user: &str| {
         let credentials = secure.anonymous().with_password(user, PASSWORD);
         let request = credentials.request(&secure.channel(1, &credentials), ()).await.unwrap();
@@ -172,7 +178,8 @@ async fn every_call_refuses_every_caller_that_lacks_its_right() {
         let token = tokens.iter().find(|(name, _)| name == caller).map(|(_, token)| token.as_str());
         for path in all_paths() {
             // A node closes the connection of a refused peer, so each call has its own.
-            let found = refusal(secure.channel(0, credentials), token, &path, &request(&path, sessions, &peer)).await;
+            let found =
+                refusal(secure.channel(0, credentials), token, &path, &request(&path, sessions, leases, &peer)).await;
             let fits = match (&found, expected(caller, &path)) {
                 (Some(status), Some((word, words))) => reason(status) == word && status.message().contains(words),
                 (found, expected) => found.is_none() && expected.is_none(),

@@ -1,0 +1,71 @@
+//! `calamus.v1.Leases`. A lease belongs to the user who took it, as a session does.
+
+use calamus_proto::v1::leases_server::Leases;
+use calamus_proto::v1::{GrantLeaseRequest, LeaseRequest, LeaseState, RevokeLeaseResponse};
+use calamus_replication::error::{TxnError, reason};
+use tonic::Request;
+
+use super::kv::{KvService, Reply, reply};
+use super::permitted::{Owned, WriteRecord, check_owner, owner_id};
+use crate::access::Caller;
+use crate::access::rights::{Action, Rights};
+
+#[tonic::async_trait]
+impl Leases for KvService {
+    async fn grant(&self, request: Request<GrantLeaseRequest>) -> Reply<LeaseState> {
+        let caller = Caller::of(&request);
+        reply(match caller.require_current(Rights::writes_anywhere).await {
+            Ok(()) => self.node.grant_lease(request.into_inner(), owner_id(&caller)).await,
+            Err(error) => Err(error),
+        })
+    }
+
+    async fn renew(&self, request: Request<LeaseRequest>) -> Reply<LeaseState> {
+        reply(match self.check_lease(&Caller::of(&request), *request.get_ref()).await {
+            Ok(()) => self.node.renew_lease(request.into_inner()).await,
+            Err(error) => Err(error),
+        })
+    }
+
+    async fn describe(&self, request: Request<LeaseRequest>) -> Reply<LeaseState> {
+        reply(self.describe_for(&Caller::of(&request), request.into_inner()).await)
+    }
+
+    async fn revoke(&self, request: Request<LeaseRequest>) -> Reply<RevokeLeaseResponse> {
+        reply(self.revoke_for(&Caller::of(&request), request.into_inner()).await)
+    }
+}
+
+impl KvService {
+    /// Needs no grant: the keys of a lease end with it anyway.
+    async fn check_lease(&self, caller: &Caller, request: LeaseRequest) -> Result<(), TxnError> {
+        caller.require_current(|_| Ok(())).await?;
+        check_owner(&self.node, caller, Owned::Lease(request.lease_id)).await
+    }
+
+    /// Lists only keys that the caller may read or write: an operator may have bound others to the lease.
+    async fn describe_for(&self, caller: &Caller, request: LeaseRequest) -> Result<LeaseState, TxnError> {
+        self.check_lease(caller, request).await?;
+        let mut state = self.node.describe_lease(request).await?;
+        caller.with_user(|user| {
+            let Some((_, rights)) = user else { return };
+            let may = |action, tree: &str, key: &[u8]| rights.key(action, tree, key).is_ok();
+            state.keys.retain(|one| may(Action::Read, &one.tree, &one.key) || may(Action::Write, &one.tree, &one.key));
+        })?;
+        Ok(state)
+    }
+
+    async fn revoke_for(&self, caller: &Caller, request: LeaseRequest) -> Result<RevokeLeaseResponse, TxnError> {
+        match self.check_lease(caller, request).await {
+            Err(error) if error.reason == reason::NO_SUCH_LEASE => return Ok(RevokeLeaseResponse::default()),
+            checked => checked?,
+        }
+        let what = caller.audits_writes().then(|| format!("revoke lease {}", request.lease_id));
+        let mut record = WriteRecord { caller, what };
+        let result = self.node.revoke_lease(request).await;
+        if let Some(what) = record.what.take() {
+            caller.record(&what, result.as_ref().map(drop));
+        }
+        result
+    }
+}
