@@ -11,6 +11,16 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use calamus_harness::Node;
 use calamus_harness::ports::free_address;
+use calamus_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
+use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
+use calamus_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use calamus_proto::etcd::etcdserverpb::request_op::Request as Op;
+use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use calamus_proto::etcd::etcdserverpb::{
+    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse,
+    TxnRequest, WatchCreateRequest, WatchRequest,
+};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -18,21 +28,6 @@ use tonic::transport::Channel;
 use crate::calamus::{Connections, LEADER_CONNECTIONS, NODE_CONNECTIONS, connect};
 use crate::watchers::{Inbox, Watchable};
 use crate::workload::Target;
-
-/// Generated messages and clients.
-#[allow(clippy::all, missing_docs, rust_2018_idioms, unused)]
-mod etcdserverpb {
-    tonic::include_proto!("etcdserverpb");
-}
-
-use etcdserverpb::cluster_client::ClusterClient;
-use etcdserverpb::kv_client::KvClient;
-use etcdserverpb::maintenance_client::MaintenanceClient;
-use etcdserverpb::watch_client::WatchClient;
-use etcdserverpb::{
-    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse,
-    TxnRequest, WatchCreateRequest, WatchRequest,
-};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const QUOTA_BYTES: u64 = 16 << 30;
@@ -66,7 +61,7 @@ impl Etcd {
     /// Adds and starts a member. Also returns the time of the successful request.
     pub async fn add(&self) -> anyhow::Result<(Added, Instant)> {
         let peer = format!("http://{}", free_address()?);
-        let request = MemberAddRequest { peer_urls: vec![peer.clone()] };
+        let request = MemberAddRequest { peer_ur_ls: vec![peer.clone()], is_learner: false };
         let (added, began) = self.change(async |mut cluster| cluster.member_add(request.clone()).await).await?;
         let id = added.member.context("the response has no member")?.id;
         Ok((Added { node: self.cluster.start_extra(&peer)?, id }, began))
@@ -108,17 +103,8 @@ impl Etcd {
 
     /// Finds the leader and connects.
     pub async fn refresh(&self) -> anyhow::Result<()> {
-        let (mut all, mut leader) = (Vec::new(), None);
-        for member in &self.cluster.members {
-            let channels = connect(member.address(), NODE_CONNECTIONS).await?;
-            let status = status(&channels[0]).await?;
-            if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
-                leader = Some(member.address());
-            }
-            all.extend(channels);
-        }
-        let leader = connect(leader.context("the cluster has no leader")?, LEADER_CONNECTIONS).await?;
-        *self.connections.write().expect("the lock is not poisoned") = Arc::new(Connections { leader, all });
+        let connections = connect_to(&self.cluster.members).await?;
+        *self.connections.write().expect("the lock is not poisoned") = Arc::new(connections);
         Ok(())
     }
 
@@ -140,8 +126,23 @@ impl Added {
 
     /// Reads a key from the member's local state and returns the value's length.
     pub async fn get_local(&self, key: Bytes) -> anyhow::Result<Option<usize>> {
-        get(self.node.channel(), RangeRequest { key, serializable: true }).await
+        get(self.node.channel(), RangeRequest { key, serializable: true, ..RangeRequest::default() }).await
     }
+}
+
+/// Finds the leader among members that speak etcd's API, and connects.
+pub async fn connect_to(members: &[Node]) -> anyhow::Result<Connections> {
+    let (mut all, mut leader) = (Vec::new(), None);
+    for member in members {
+        let channels = connect(member.address(), NODE_CONNECTIONS).await?;
+        let status = status(&channels[0]).await?;
+        if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
+            leader = Some(member.address());
+        }
+        all.extend(channels);
+    }
+    let leader = connect(leader.context("the cluster has no leader")?, LEADER_CONNECTIONS).await?;
+    Ok(Connections { leader, all })
 }
 
 async fn status(channel: &Channel) -> anyhow::Result<StatusResponse> {
@@ -154,15 +155,25 @@ async fn get(channel: Channel, request: RangeRequest) -> anyhow::Result<Option<u
     Ok(response.kvs.first().map(|found| found.value.len()))
 }
 
+pub fn put(key: Bytes, value: Bytes) -> PutRequest {
+    PutRequest { key, value, ..PutRequest::default() }
+}
+
+/// A transaction of puts, without compares.
+pub fn all_of(puts: impl IntoIterator<Item = PutRequest>) -> TxnRequest {
+    let success = puts.into_iter().map(|put| RequestOp { request: Some(Op::RequestPut(put)) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
 impl Target for Etcd {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
-        self.leader_kv(client).put(PutRequest { key, value }).await?;
+        self.leader_kv(client).put(put(key, value)).await?;
         Ok(())
     }
 
     async fn put_many(&self, client: usize, puts: Vec<(Bytes, Bytes)>) -> anyhow::Result<()> {
-        let put = |(key, value)| RequestOp { request_put: Some(PutRequest { key, value }) };
-        let response = self.leader_kv(client).txn(TxnRequest { success: puts.into_iter().map(put).collect() }).await?;
+        let puts = all_of(puts.into_iter().map(|(key, value)| put(key, value)));
+        let response = self.leader_kv(client).txn(puts).await?;
         ensure!(response.get_ref().succeeded, "etcd did not run the puts");
         Ok(())
     }
@@ -170,37 +181,46 @@ impl Target for Etcd {
     async fn get(&self, client: usize, key: Bytes) -> anyhow::Result<Option<usize>> {
         let connections = self.connections();
         let channel = connections.all[client % connections.all.len()].clone();
-        get(channel, RangeRequest { key, serializable: false }).await
+        get(channel, RangeRequest { key, ..RangeRequest::default() }).await
     }
 }
 
 impl Watchable for Etcd {
     async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
-        let mut watchers = JoinSet::new();
-        for member in self.cluster.members.iter().cycle().take(count) {
-            let channel = connect(member.address(), 1).await?.remove(0);
-            // A watch starts at the member's own state. A linearizable read brings that up to date.
-            get(channel.clone(), RangeRequest { key: "any".into(), serializable: false }).await?;
-            let create_request = Some(WatchCreateRequest { key: "\0".into(), range_end: "\0".into() });
-            let (sender, requests) = tokio::sync::mpsc::channel(1);
-            sender.send(WatchRequest { create_request }).await?;
-            let requests = ReceiverStream::new(requests);
-            let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-            let (mut responses, mut inbox) = (client.watch(requests).await?.into_inner(), inbox.clone());
-            ensure!(responses.message().await?.is_some_and(|first| first.created), "etcd did not create the watch");
-            watchers.spawn(async move {
-                // Open requests keep the watch alive in etcd, where it would slow later rows. They end with this task.
-                let _sender = sender;
-                while !inbox.complete {
-                    let response = responses.message().await?.filter(|response| !response.canceled);
-                    let events = response.context("etcd ended the watch")?.events;
-                    events.iter().flat_map(|event| &event.kv).for_each(|entry| inbox.receive(&entry.value));
-                }
-                Ok(inbox)
-            });
-        }
-        Ok(watchers)
+        watch_all(&self.cluster.members, count, inbox).await
     }
+}
+
+/// [`Watchable::watch`] for members that speak etcd's API.
+pub async fn watch_all(
+    members: &[Node],
+    count: usize,
+    inbox: &Inbox,
+) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+    let mut watchers = JoinSet::new();
+    for member in members.iter().cycle().take(count) {
+        let channel = connect(member.address(), 1).await?.remove(0);
+        // A watch starts at the member's own state. A linearizable read brings that up to date.
+        get(channel.clone(), RangeRequest { key: "any".into(), ..RangeRequest::default() }).await?;
+        let create = WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..WatchCreateRequest::default() };
+        let (sender, requests) = tokio::sync::mpsc::channel(1);
+        sender.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
+        let requests = ReceiverStream::new(requests);
+        let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let (mut responses, mut inbox) = (client.watch(requests).await?.into_inner(), inbox.clone());
+        ensure!(responses.message().await?.is_some_and(|first| first.created), "the watch was not created");
+        watchers.spawn(async move {
+            // Open requests keep the watch alive in etcd, where it would slow later rows. They end with this task.
+            let _sender = sender;
+            while !inbox.complete {
+                let response = responses.message().await?.filter(|response| !response.canceled);
+                let events = response.context("the server ended the watch")?.events;
+                events.iter().flat_map(|event| &event.kv).for_each(|entry| inbox.receive(&entry.value));
+            }
+            Ok(inbox)
+        });
+    }
+    Ok(watchers)
 }
 
 /// Classifies a file as write-ahead log, or as snapshots and store.

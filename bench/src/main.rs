@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
+//! etcd_api      the etcd API of Calamus, compared with etcd
 //! restart       node restart time
 //! engine        the embedded engine, compared with other engines
 //! readers       opening and dropping read transactions
@@ -31,6 +32,7 @@ mod costs;
 mod dump;
 mod engine;
 mod etcd;
+mod etcd_api;
 mod growth;
 mod metrics;
 mod pacing;
@@ -60,6 +62,8 @@ struct Cli {
 enum Command {
     /// Measure throughput, latency and resource usage of puts and gets on three nodes.
     Cluster(cluster::ClusterArgs),
+    /// Compare the etcd API of Calamus with etcd, through the same client: speed, or with --memory, memory.
+    Etcd(etcd_api::EtcdArgs),
     /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal to replay.
     Restart(restart::RestartArgs),
     /// Compare the embedded engine with LMDB, redb and fjall.
@@ -121,6 +125,7 @@ fn main() -> anyhow::Result<()> {
     // Runtime threads would disturb the commands without `until_ended`. `backup` creates a runtime where it needs one.
     match cli.command {
         Command::Cluster(args) => until_ended(cluster::run(args)),
+        Command::Etcd(args) => until_ended(etcd_api::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
         Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),

@@ -89,8 +89,17 @@ impl ThreadTimes {
 
 /// Anonymous memory of a process now, in bytes.
 pub fn rss_anon(pid: u32) -> anyhow::Result<u64> {
+    memory(pid, "RssAnon:")
+}
+
+/// Resident memory of a process now, in bytes. It includes the pages of mapped files, which the kernel can take back.
+pub fn rss(pid: u32) -> anyhow::Result<u64> {
+    memory(pid, "VmRSS:")
+}
+
+fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = parse_field(&status, "RssAnon:").with_context(|| format!("/proc/{pid}/status has no RssAnon"))?;
+    let kib = parse_field(&status, field).with_context(|| format!("/proc/{pid}/status has no {field}"))?;
     Ok(kib << 10)
 }
 

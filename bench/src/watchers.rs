@@ -15,11 +15,12 @@ use crate::workload::{Target, Workload, WorkloadResult};
 
 /// The stamp of the put that tells the watchers to stop.
 const LAST_STAMP: u64 = u64::MAX;
-/// A watcher reads the clock for one in this many puts, because that costs about as much as receiving one.
-const TIME_EVERY: u64 = 61;
 
 /// A system that delivers changes.
 pub trait Watchable: Target {
+    /// A watcher reads the clock for one in this many puts, because that costs about as much as receiving one.
+    const TIME_EVERY: u64 = 61;
+
     /// Starts `count` watchers of everything, each with a connection of its own, spread over the nodes. Returns when all
     /// are established. Each passes every value to a copy of `inbox`, until that is complete.
     async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>>;
@@ -42,6 +43,7 @@ impl Tally {
 #[derive(Clone)]
 pub struct Inbox {
     began: Instant,
+    time_every: u64,
     tally: Tally,
     lags: Vec<Duration>,
     /// Whether the last put has arrived.
@@ -53,7 +55,7 @@ impl Inbox {
         match value.first_chunk().copied().map_or(0, u64::from_le_bytes) {
             LAST_STAMP => self.complete = true,
             stamp => {
-                if self.tally.count.is_multiple_of(TIME_EVERY) {
+                if self.tally.count.is_multiple_of(self.time_every) {
                     self.lags.push(self.began.elapsed().saturating_sub(Duration::from_nanos(stamp)));
                 }
                 self.tally.add(stamp);
@@ -102,7 +104,7 @@ pub async fn run<T: Watchable>(
     seed: u64,
 ) -> anyhow::Result<(WorkloadResult, Delivery)> {
     let began = Instant::now();
-    let inbox = Inbox { began, tally: Tally::default(), lags: Vec::new(), complete: false };
+    let inbox = Inbox { began, time_every: T::TIME_EVERY, tally: Tally::default(), lags: Vec::new(), complete: false };
     let mut watchers = target.watch(count, &inbox).await?;
     let writers = Arc::new(Stamping { target: target.clone(), began, acknowledged: Mutex::default() });
     let first_put = Instant::now();

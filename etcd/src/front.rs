@@ -243,7 +243,9 @@ impl Etcd {
             }
         };
         if reply.is_deferred {
-            while Box::pin(self.send(&Command::Continue(()).into())).await?.revision < reply.revision {}
+            // The revision is decided, so no error may say that nothing was changed.
+            let go_on = Request::from(Command::Continue(()));
+            while Box::pin(self.send(&go_on)).await.map_err(|_| Refusal::TIMEOUT)?.revision < reply.revision {}
         }
         Ok(reply)
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use calamus_proto::etcd::etcdserverpb::SnapshotResponse;
 use calamus_proto::etcd::importpb::import_server::Import;
 use calamus_proto::etcd::importpb::import_step::Step;
-use calamus_proto::etcd::importpb::{Accounts, ImportStep, ImportStepResponse, Lease, Version};
+use calamus_proto::etcd::importpb::{Accounts, ImportStep, ImportStepResponse, Lease, Version, Versions};
 use calamus_proto::v1::Privilege;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use super::Answer;
 use super::pages::Pages;
 use crate::VERSION;
-use crate::error::status_of;
+use crate::error::{Refusal, status_of};
 use crate::front::{Etcd, Snapshot};
 use crate::host::Permit;
 use crate::layer::Command;
@@ -36,7 +36,24 @@ impl Import for Etcd {
         let permit = if matches!(step.step, Some(Step::Begin(_))) { permit } else { Permit::default() };
         let accounts =
             if let Some(Step::Accounts(accounts)) = &mut step.step { Some(std::mem::take(accounts)) } else { None };
-        let revision = self.call(&permit, Command::Import(step)).await?.revision;
+        let (mut steps, mut revision) = (vec![step], 0);
+        while let Some(step) = steps.pop() {
+            match (self.call(&permit, Command::Import(step.clone())).await, step.step) {
+                // A small version may replace a large value, which its change repeats.
+                (Err(status), Some(Step::Versions(Versions { mut versions })))
+                    if Refusal::TOO_LARGE.is(&status) && versions.len() > 1 =>
+                {
+                    let halves = [versions.split_off(versions.len() / 2), versions];
+                    steps.extend(
+                        halves.map(|versions| ImportStep {
+                            id: step.id,
+                            step: Some(Step::Versions(Versions { versions })),
+                        }),
+                    );
+                }
+                (reply, _) => revision = reply?.revision,
+            }
+        }
         if let Some(accounts) = accounts {
             self.host().import_accounts(accounts).await?;
         }

@@ -178,3 +178,34 @@ pub(crate) fn decode_mark(mark: &[u8]) -> Result<(Bytes, Position), LayerError> 
 pub(crate) fn leased(lease: i64, key: &[u8]) -> Vec<u8> {
     [&lease.to_be_bytes(), key].concat()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stored data must stay readable, so these bytes never change.
+    #[test]
+    fn a_change_has_its_documented_bytes() {
+        let at = Position { revision: 5, sub: 1 };
+        let new = Record { value: "v".into(), created: 2, at, version: 32, lease: 7 };
+        let change = Change { at, key: "k".into(), new: Some(new), previous: None };
+        let number = |last: u8| [0, 0, 0, 0, 0, 0, 0, last];
+        let bytes =
+            [&[1, 0, 1, 0, 0, 0, 37][..], b"kv", &number(2), &number(5), &[0, 0, 0, 1], &number(32), &number(7)]
+                .concat();
+        assert_eq!(change.encode(), (bytes.clone(), 8..45));
+        assert_eq!(Change::decode(at, bytes.clone().into()).unwrap(), change);
+        assert!((0..bytes.len()).all(|length| Change::decode(at, bytes[..length].to_vec().into()).is_err()));
+    }
+
+    #[test]
+    fn marks_sort_as_their_keys_and_the_longest_fits() {
+        let keys: [&[u8]; 6] = [b"\0", b"a", b"a\0", b"a\0\0", b"a\0\xff", b"a\x01"];
+        let positions = [Position::start_of(1), Position::start_of(1 << 60)];
+        let marks: Vec<_> = keys.iter().flat_map(|key| positions.map(|at| mark(key, at))).collect();
+        assert!(marks.is_sorted());
+        assert_eq!(decode_mark(&marks[9]).unwrap(), (keys[4].into(), positions[1]));
+        assert!(key_fits(&[0; 1016]) && !key_fits(&[0; 1017]) && key_fits(&[1; 2032]) && !key_fits(&[1; 2033]));
+        assert!(mark(&[0; 1016], positions[1]).len() <= MAX_KEY_BYTES);
+    }
+}

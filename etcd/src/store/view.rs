@@ -186,7 +186,7 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(None)
     }
 
-    pub fn change(&self, at: Position) -> Result<Change, LayerError> {
+    fn change(&self, at: Position) -> Result<Change, LayerError> {
         let missing = || LayerError::unreadable(LOG, format_args!("it lacks a change of revision {}", at.revision));
         let bytes = self.trees.value(LOG, &at.encode())?.ok_or_else(missing)?;
         self.spend(bytes.len())?;

@@ -223,7 +223,7 @@ async fn read_new(etcd: &Etcd, from: Position) -> Result<Option<Read>, Status> {
 
 fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read, LayerError> {
     // A watcher that has kept up is not compacted, as long as the sweep has left its changes.
-    if from.revision < state.oldest() && view.change(from).is_err() {
+    if from.revision < state.oldest() && view.first_change()?.is_none_or(|first| first > from) {
         return Ok(Read::Gap);
     }
     let (mut changes, mut bytes, mut next) = (Vec::<Change>::new(), 0, Position::start_of(state.revision + 1));

@@ -7,13 +7,13 @@ pub mod wire;
 use std::path::Path;
 use std::process::Command;
 
+use calamus_proto::etcd::etcdserverpb::StatusResponse;
 use tempfile::TempDir;
 
 use crate::cluster::temporary_home;
 use crate::node::STATUS_TIMEOUT;
 use crate::ports::free_address;
 use crate::{Context, Node, Result, Wait, caught_up};
-use wire::StatusResponse;
 
 /// A running cluster. Dropping it kills the members and removes their files.
 ///
@@ -75,7 +75,7 @@ impl Etcd {
     pub async fn leader(&mut self) -> Result<usize> {
         let wait = Wait::until("an etcd member leads");
         loop {
-            if let Some(leader) = self.statuses().await?.iter().position(StatusResponse::is_leader) {
+            if let Some(leader) = self.statuses().await?.iter().position(wire::is_leader) {
                 return Ok(leader);
             }
             wait.pause().await?;

@@ -60,6 +60,8 @@ mod txn;
 
 #[cfg(test)]
 mod clock_test;
+#[cfg(test)]
+mod feed_test;
 
 use std::time::Duration;
 

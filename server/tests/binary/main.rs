@@ -8,6 +8,7 @@ mod common;
 mod dev;
 mod drill;
 mod dump;
+mod etcd;
 mod lock;
 mod machine;
 mod manual;

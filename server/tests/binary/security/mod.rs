@@ -2,6 +2,7 @@
 
 mod backups;
 mod commands;
+mod etcd;
 mod files;
 mod leases;
 mod limits;

@@ -1,8 +1,0 @@
-//! Compiles the part of etcd's interface that the comparison needs.
-
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto/etcd.proto");
-    let descriptors = protox::compile(["etcd.proto"], ["proto"])?;
-    tonic_prost_build::configure().bytes(".").build_server(false).compile_fds(descriptors)?;
-    Ok(())
-}

@@ -1,0 +1,200 @@
+//! The requests of each workload. Writes and renewals go to the leader, and reads to all nodes.
+//!
+//! All keys are written beforehand, so that the faster system does not end up with more of them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use calamus_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
+use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use calamus_proto::etcd::etcdserverpb::request_op::Request as Op;
+use calamus_proto::etcd::etcdserverpb::response_op::Response as OpResponse;
+use calamus_proto::etcd::etcdserverpb::{
+    Compare, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RequestOp, TxnRequest,
+};
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::rows::{Kind, MOST_CLIENTS, Row};
+use super::server::{LEASE_TTL, Server};
+use crate::calamus::Connections;
+use crate::etcd;
+use crate::watchers::{self, Delivery, Inbox, Watchable};
+use crate::workload::{Operation, PUTS, Target, Workload, WorkloadResult, key, values};
+
+const KEYS: u64 = 50_000;
+const PAGE_KEYS: u64 = 100;
+const WATCHERS: usize = 10;
+/// The digits at the end of a key.
+const DIGITS: usize = 10;
+
+/// One round on one system. For the load generator, each request is a put or a get.
+struct Load {
+    kind: Kind,
+    server: Arc<Server>,
+    connections: Connections,
+    /// The revision of each key's last write, as the clients know it.
+    revisions: Vec<AtomicI64>,
+    renewals: Vec<Mutex<Renewal>>,
+}
+
+struct Renewal {
+    requests: mpsc::Sender<LeaseKeepAliveRequest>,
+    responses: Streaming<LeaseKeepAliveResponse>,
+}
+
+fn workload(row: Row) -> Workload {
+    let operation = if matches!(row.kind, Kind::Get | Kind::Page) { Operation::Get } else { Operation::Put };
+    let keys = if row.kind == Kind::Page { KEYS - PAGE_KEYS } else { KEYS };
+    Workload { operation, clients: row.clients, keys, ..PUTS }
+}
+
+/// Writes the keys and grants the leases that the rows need.
+pub async fn prepare(server: &Server, rows: &[Row]) -> anyhow::Result<()> {
+    let mut prefixes: Vec<String> = rows.iter().map(|row| workload(*row).prefix()).collect();
+    prefixes.sort();
+    prefixes.dedup();
+    for prefix in prefixes {
+        server.fill(&prefix, KEYS, &values(PUTS.value_bytes), 0).await?;
+    }
+    server.grant(MOST_CLIENTS).await
+}
+
+/// Measures one round.
+pub async fn run(
+    server: &Arc<Server>,
+    row: Row,
+    length: Duration,
+    seed: u64,
+) -> anyhow::Result<(WorkloadResult, Option<Delivery>)> {
+    let (workload, connections) = (workload(row), server.connect().await?);
+    let mut load =
+        Load { kind: row.kind, server: server.clone(), connections, revisions: Vec::new(), renewals: Vec::new() };
+    match row.kind {
+        Kind::Txn => load.read_revisions(&workload.prefix()).await?,
+        Kind::Renewal => load.open_renewals(row.clients).await?,
+        _ => {}
+    }
+    let load = Arc::new(load);
+    if row.kind == Kind::Watch {
+        let (measured, delivery) = watchers::run(&load, &workload, WATCHERS, length, seed).await?;
+        return Ok((measured, Some(delivery)));
+    }
+    Ok((workload.run(&load, length, seed).await?, None))
+}
+
+/// The prefix and the number of a key.
+fn parts(key: &[u8]) -> anyhow::Result<(&str, u64)> {
+    let (prefix, number) = str::from_utf8(key)?.split_at(key.len() - DIGITS);
+    Ok((prefix, number.parse()?))
+}
+
+fn renewal_of(client: usize) -> LeaseKeepAliveRequest {
+    LeaseKeepAliveRequest { id: client as i64 + 1 }
+}
+
+impl Renewal {
+    async fn receive(&mut self) -> anyhow::Result<()> {
+        let response = self.responses.message().await?.context("the server ended the stream of renewals")?;
+        ensure!(response.ttl == LEASE_TTL, "a lease was renewed for {} s", response.ttl);
+        Ok(())
+    }
+}
+
+impl Load {
+    fn leader(&self, client: usize) -> Channel {
+        self.connections.leader[client % self.connections.leader.len()].clone()
+    }
+
+    async fn read_revisions(&mut self, prefix: &str) -> anyhow::Result<()> {
+        let (key, range_end) = (key(prefix, 0), key(prefix, KEYS));
+        let request = RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() };
+        let pairs = KvClient::new(self.leader(0)).range(request).await?.into_inner().kvs;
+        ensure!(pairs.len() as u64 == KEYS, "{} of {KEYS} keys were read", pairs.len());
+        self.revisions = pairs.iter().map(|pair| pair.mod_revision.into()).collect();
+        Ok(())
+    }
+
+    async fn open_renewals(&mut self, clients: usize) -> anyhow::Result<()> {
+        for client in 0..clients {
+            // etcd opens the response only with its first message.
+            let (requests, outgoing) = mpsc::channel(1);
+            requests.send(renewal_of(client)).await?;
+            let responses =
+                LeaseClient::new(self.leader(client)).lease_keep_alive(ReceiverStream::new(outgoing)).await?;
+            let mut renewal = Renewal { requests, responses: responses.into_inner() };
+            renewal.receive().await?;
+            self.renewals.push(Mutex::new(renewal));
+        }
+        Ok(())
+    }
+
+    /// Updates a key as Kubernetes does. If another client was faster, it tries again, and both count as one operation.
+    async fn compare_and_put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
+        let known = &self.revisions[parts(&key)?.1 as usize];
+        loop {
+            let target_union = Some(TargetUnion::ModRevision(known.load(Ordering::Relaxed)));
+            let compare =
+                Compare { key: key.clone(), target: CompareTarget::Mod.into(), target_union, ..Compare::default() };
+            let read = Op::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() });
+            let txn = TxnRequest {
+                compare: vec![compare],
+                failure: vec![RequestOp { request: Some(read) }],
+                ..etcd::all_of([etcd::put(key.clone(), value.clone())])
+            };
+            let mut response = KvClient::new(self.leader(client)).txn(txn).await?.into_inner();
+            if response.succeeded {
+                known.fetch_max(response.header.context("the response has no header")?.revision, Ordering::Relaxed);
+                return Ok(());
+            }
+            let Some(OpResponse::ResponseRange(found)) = response.responses.pop().and_then(|op| op.response) else {
+                anyhow::bail!("a failed transaction did not read the key");
+            };
+            known.fetch_max(found.kvs.first().context("a key is missing")?.mod_revision, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Target for Load {
+    async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
+        match self.kind {
+            Kind::Txn => self.compare_and_put(client, key, value).await,
+            Kind::Renewal => {
+                let mut renewal = self.renewals[client].lock().await;
+                renewal.requests.send(renewal_of(client)).await?;
+                renewal.receive().await
+            }
+            _ => Ok(KvClient::new(self.leader(client)).put(etcd::put(key, value)).await.map(drop)?),
+        }
+    }
+
+    async fn get(&self, client: usize, first: Bytes) -> anyhow::Result<Option<usize>> {
+        let (mut request, mut expected) = (RangeRequest::default(), 1);
+        if self.kind == Kind::Page {
+            // The range ends with the page. etcd would walk a longer one to count it.
+            let (prefix, number) = parts(&first)?;
+            (request.range_end, request.limit, expected) =
+                (key(prefix, number + PAGE_KEYS), PAGE_KEYS as i64, PAGE_KEYS);
+        }
+        let channel = self.connections.all[client % self.connections.all.len()].clone();
+        let pairs = KvClient::new(channel).range(RangeRequest { key: first, ..request }).await?.into_inner().kvs;
+        ensure!(pairs.len() as u64 == expected, "{} of {expected} keys were read", pairs.len());
+        Ok(pairs.last().map(|pair| pair.value.len()))
+    }
+}
+
+impl Watchable for Load {
+    /// A short round of one client has few puts.
+    const TIME_EVERY: u64 = 3;
+
+    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+        etcd::watch_all(self.server.nodes(), count, inbox).await
+    }
+}

@@ -1,0 +1,173 @@
+//! The workloads, their results on one system, and the ratios between the systems.
+
+use serde_json::json;
+
+use crate::report::{Mark, median};
+use crate::watchers::Delivery;
+use crate::workload::WorkloadResult;
+
+pub const MOST_CLIENTS: usize = 256;
+const RATE_MARK: f64 = 2.0;
+const P99_MARK: f64 = 0.5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Put,
+    /// Compares a key's last revision, then puts it.
+    Txn,
+    /// A linearizable read of one key.
+    Get,
+    /// A linearizable read of a hundred keys.
+    Page,
+    /// Puts beside watchers of everything. Its latency is that from sending a put until a watcher has it.
+    Watch,
+    /// Each client renews its own lease, on a stream of its own.
+    Renewal,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    pub kind: Kind,
+    pub clients: usize,
+}
+
+pub fn all() -> impl Iterator<Item = Row> {
+    let kinds = [Kind::Put, Kind::Txn, Kind::Get, Kind::Page, Kind::Watch, Kind::Renewal];
+    kinds.into_iter().flat_map(|kind| [1, 64, MOST_CLIENTS].map(|clients| Row { kind, clients }))
+}
+
+impl Row {
+    pub fn name(&self) -> String {
+        let kind = match self.kind {
+            Kind::Put => "put",
+            Kind::Txn => "transaction",
+            Kind::Get => "range of one key",
+            Kind::Page => "range of 100 keys",
+            Kind::Watch => "watch",
+            Kind::Renewal => "lease renewal",
+        };
+        format!("{kind}, {} client{}", self.clients, if self.clients == 1 { "" } else { "s" })
+    }
+
+    /// Lengthens the rounds in which one response can take a large part of a second.
+    pub fn stretch(&self) -> u32 {
+        if self.kind == Kind::Page && self.clients == MOST_CLIENTS { 3 } else { 1 }
+    }
+}
+
+/// The rounds of one row on one system.
+pub struct Line {
+    system: &'static str,
+    row: Row,
+    rates: Vec<f64>,
+    /// Milliseconds.
+    p50s: Vec<f64>,
+    p99s: Vec<f64>,
+    errors: u64,
+    first_error: Option<String>,
+}
+
+impl Line {
+    pub fn new(system: &'static str, row: Row) -> Line {
+        Line { system, row, rates: Vec::new(), p50s: Vec::new(), p99s: Vec::new(), errors: 0, first_error: None }
+    }
+
+    pub fn add(&mut self, measured: &WorkloadResult, delivery: Option<&Delivery>) {
+        let timed = delivery.map_or(measured, |delivery| &delivery.lag);
+        // A round without a response has no latency, but it must not count as a fast one.
+        let quantile = |share| if timed.latency.is_empty() { f64::INFINITY } else { timed.quantile(share) };
+        self.rates.push(measured.operations_a_second());
+        self.p50s.push(quantile(0.5));
+        self.p99s.push(quantile(0.99));
+        self.errors += measured.errors;
+        self.first_error = self.first_error.take().or_else(|| measured.first_error.clone());
+    }
+
+    fn medians(&self) -> [f64; 3] {
+        [&self.rates, &self.p50s, &self.p99s].map(|rounds| median(rounds.clone()))
+    }
+
+    pub fn text(&self) -> String {
+        let ([rate, p50, p99], system, name) = (self.medians(), self.system, self.row.name());
+        let mut text = format!("{system:<9} {name:<31} {rate:>9.0} op/s   p50 {p50:>8.2} ms   p99 {p99:>8.2} ms");
+        text.extend(
+            self.first_error.iter().map(|first| format!("\n          {} ERRORS, the first: {first}", self.errors)),
+        );
+        text
+    }
+
+    pub fn json(&self) -> serde_json::Value {
+        let [rate, p50, p99] = self.medians();
+        json!({
+            "system": self.system, "workload": self.row.name(), "clients": self.row.clients,
+            "operations_a_second": rate, "p50_ms": p50, "p99_ms": p99, "errors": self.errors,
+            "rates": self.rates, "p99s_ms": self.p99s,
+        })
+    }
+}
+
+/// The medians of the ratios between rounds that ran next to each other.
+pub struct Comparison {
+    name: String,
+    rate: f64,
+    p99: f64,
+}
+
+impl Comparison {
+    /// A row with errors on either side has no figures, and misses its marks.
+    pub fn of(ours: &Line, theirs: &Line) -> Comparison {
+        let valid = ours.errors + theirs.errors == 0;
+        let ratio = |ours: &[f64], theirs: &[f64]| {
+            if valid { median(ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect()) } else { f64::NAN }
+        };
+        Comparison {
+            name: ours.row.name(),
+            rate: ratio(&ours.rates, &theirs.rates),
+            p99: ratio(&ours.p99s, &theirs.p99s),
+        }
+    }
+
+    pub fn text(&self) -> String {
+        format!("  {:<31} op/s x {:.2}   p99 x {:.2}", self.name, self.rate, self.p99)
+    }
+
+    pub fn json(&self) -> serde_json::Value {
+        json!({ "workload": self.name, "against": "etcd", "median_rate_ratio": self.rate, "median_p99_ratio": self.p99 })
+    }
+
+    pub fn marks(&self) -> [Mark; 2] {
+        [
+            Mark::at_least(format!("{}, op/s against etcd", self.name), self.rate, RATE_MARK),
+            Mark::at_most(format!("{}, p99 against etcd", self.name), self.p99, P99_MARK),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// A line with a round of one second for each rate.
+    fn line(rates: &[u32], errors: u64) -> Line {
+        let mut line = Line::new("any", Row { kind: Kind::Put, clients: 1 });
+        for &rate in rates {
+            let mut measured = WorkloadResult { seconds: 1.0, errors, ..WorkloadResult::new() };
+            (0..rate).for_each(|_| measured.record(Duration::from_secs(1) / rate));
+            line.add(&measured, None);
+        }
+        line
+    }
+
+    #[test]
+    fn marks_follow_the_median_round_and_fail_with_errors() {
+        let reached = |rates: &[u32], errors| {
+            Comparison::of(&line(rates, errors), &line(&[10; 3], 0)).marks().map(|mark| mark.reached())
+        };
+        assert_eq!(reached(&[5, 30, 30], 0), [true; 2]);
+        assert_eq!(reached(&[15, 15, 900], 0), [false; 2]);
+        assert_eq!(reached(&[0, 0, 0], 0), [false; 2]);
+        assert_eq!(reached(&[30, 30, 30], 1), [false; 2]);
+    }
+}

@@ -1,0 +1,238 @@
+//! etcd's API where it meets the rest of Calamus. `tests/etcd/` compares it with etcd, and runs etcd's clients.
+
+use std::io::{Read, Write};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use calamus_harness::serve::SERVE;
+use calamus_harness::{Cluster, Plan, Wait, lazy_channel};
+use calamus_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
+use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
+use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use calamus_proto::etcd::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
+};
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::common::{BINARY, BackupBed, LIMIT, Node, free_address, run, run_ok, stderr, text};
+
+const FIRST: [&str; 3] = ["--bootstrap", "--name", "n1"];
+
+fn channel(address: &str) -> Channel {
+    lazy_channel(address, LIMIT).unwrap()
+}
+
+fn start(temp: &tempfile::TempDir, flags: &[&str]) -> Node {
+    Node::start(&temp.path().join("n1"), &[&FIRST[..], &["--listen", &free_address()], flags].concat())
+}
+
+pub fn put_request(key: &str, value: impl Into<Bytes>) -> PutRequest {
+    PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() }
+}
+
+/// Returns the revision.
+async fn put(channel: &Channel, request: PutRequest) -> i64 {
+    KvClient::new(channel.clone()).put(request).await.unwrap().into_inner().header.unwrap().revision
+}
+
+/// Reads all keys.
+async fn all(channel: &Channel, revision: i64) -> Result<RangeResponse, Status> {
+    let request = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..RangeRequest::default() };
+    Ok(KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(request).await?.into_inner())
+}
+
+/// A request to watch from `key` to `end`.
+pub fn watch_request(key: &'static str, end: &'static str, start_revision: i64) -> WatchRequest {
+    let create = WatchCreateRequest { key: key.into(), range_end: end.into(), start_revision, ..Default::default() };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+async fn watch(channel: &Channel, request: WatchRequest) -> Streaming<WatchResponse> {
+    let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    let mut stream = client.watch(futures::stream::iter([request])).await.unwrap().into_inner();
+    assert!(next(&mut stream).await.created);
+    stream
+}
+
+pub async fn next<T>(stream: &mut Streaming<T>) -> T {
+    tokio::time::timeout(LIMIT, stream.message()).await.expect("a message in time").unwrap().expect("a message")
+}
+
+/// Returns the whole HTTP response.
+fn http(address: &str, first_line: &str, header: &str, body: &str) -> String {
+    let mut socket = std::net::TcpStream::connect(address).unwrap();
+    let head = format!("{first_line} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{header}");
+    write!(socket, "{head}content-length: {}\r\n\r\n{body}", body.len()).unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[tokio::test]
+async fn it_is_off_unless_asked_for() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &[]);
+    let refusal = all(&channel(&node.address), 0).await.unwrap_err();
+    assert!(refusal.code() == Code::Unimplemented && refusal.message().contains("--etcd"), "{refusal}");
+    assert!(http(&node.address, "GET /version", "", "").starts_with("HTTP/1.1 404"));
+    assert!(!http(&node.address, "GET /metrics", "", "").contains("method=\"etcd."));
+}
+
+#[tokio::test]
+async fn its_own_port_is_published_and_serves_nothing_else() {
+    let (temp, port) = (tempfile::tempdir().unwrap(), free_address());
+    let node = start(&temp, &["--etcd-listen", &port]);
+    let (mut members, wait) = (ClusterClient::new(channel(&node.address)), Wait::until("the URL is published"));
+    while members.member_list(MemberListRequest::default()).await.unwrap().get_ref().members[0].client_ur_ls
+        != [format!("http://{port}")]
+    {
+        wait.pause().await.unwrap();
+    }
+    assert_eq!(put(&channel(&port), put_request("k", "v")).await, 2);
+    let mut own = calamus_proto::v1::kv_client::KvClient::new(channel(&port));
+    let get = calamus_proto::v1::GetRequest { tree: "$etcd".to_owned(), key: "k".into(), ..Default::default() };
+    assert_eq!(own.get(get).await.unwrap_err().code(), Code::Unimplemented);
+    let web = http(&port, "POST /calamus.v1.Kv/Get", "content-type: application/grpc-web\r\n", "");
+    assert!(web.contains("grpc-status: 12"), "{web}");
+}
+
+#[tokio::test]
+async fn json_and_the_own_api_see_the_same_keys() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &["--etcd-v2"]);
+    let (at, pair) = (&node.address, r#"{"key": "aw==", "value": "d3Jlbg=="}"#);
+    assert!(http(at, "POST /v3/kv/put", "origin: https://example.org\r\n", pair).starts_with("HTTP/1.1 403"));
+    assert!(http(at, "POST /v3/kv/put", "", pair).contains(r#""revision":"2""#));
+    assert!(http(at, "PUT /v2/keys/dir/leaf?prevExist=false", "", "value=a+b").starts_with("HTTP/1.1 201"));
+    assert!(http(at, "PUT /v2/keys/dir/leaf?prevValue=a", "", "value=c").contains(r#""errorCode":101"#));
+    assert!(http(at, "GET /health", "", "").contains(r#""health":"true""#));
+
+    assert_eq!(run_ok(&["get", "$etcd", "k", "--endpoints", at]).trim_end(), "wren");
+    let scanned = run_ok(&["scan", "$etcd", "--json", "--endpoints", at]);
+    assert!(scanned.contains(r#""a b""#) && scanned.contains(r#""wren""#), "{scanned}");
+    let client = calamus_client::Client::connect([at], calamus_client::Options::default()).await.unwrap();
+    let options = calamus_client::WatchOptions { from: calamus_client::WatchFrom::Oldest, ..Default::default() };
+    let watched = format!("{:?}", client.watch("$etcd", options).next().await.unwrap());
+    assert!(watched.contains(r#"value: b"wren" "#), "{watched}");
+    for arguments in [["put", "$etcd", "k", "v"].as_slice(), &["scan", "$etcd.log"]] {
+        let refused = run(&[arguments, &["--endpoints", at]].concat());
+        assert!(!refused.status.success() && stderr(&refused).contains("system"), "{}", stderr(&refused));
+    }
+}
+
+#[tokio::test]
+async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
+    let bed = BackupBed::new("");
+    let old = bed.node("old", &["--bootstrap", "--etcd"]);
+    put(&channel(&old.address), put_request("kept", "1")).await;
+    run_ok(&["backup", "full", "--target", "near", "--node", &old.address]);
+    let mut seen = put(&channel(&old.address), put_request("lost", "1")).await;
+    for name in ["first", "second"] {
+        let dir = bed.dir(name);
+        run_ok(&["restore", "--from", &bed.place, "--to", text(&dir), "--name", name]);
+        let node = Node::start(&dir, &["--etcd"]);
+        let channel = channel(&node.address);
+        let now = all(&channel, 0).await.unwrap();
+        assert_eq!((now.kvs.len(), now.kvs[0].mod_revision), (1, 2));
+        let revision = now.header.unwrap().revision;
+        assert!(revision > seen + 1_000, "{revision} after {seen}");
+        let ended = next(&mut watch(&channel, watch_request("a", "z", seen + 1)).await).await;
+        assert_eq!((ended.canceled, ended.compact_revision), (true, revision));
+        seen = put(&channel, put_request("new", "1")).await;
+        assert_eq!(seen, revision + 1);
+    }
+}
+
+#[tokio::test]
+async fn retention_compacts_and_releases_the_history() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &["--etcd", "--etcd-retention", "10revisions"]);
+    let channel = channel(&node.address);
+    for round in 0..100 {
+        put(&channel, put_request("hot", round.to_string())).await;
+    }
+    let client = calamus_client::Client::connect([&node.address], calamus_client::Options::default()).await.unwrap();
+    let wait = Wait::until("the log is swept");
+    let entries = async |name: &str| {
+        let trees = client.trees(calamus_client::Consistency::Linearizable, true).await.unwrap().trees;
+        trees.into_iter().find(|tree| tree.name == name).unwrap().entries
+    };
+    while entries("$etcd.log").await > 12 {
+        wait.pause().await.unwrap();
+    }
+    assert_eq!(entries("$etcd.marks").await, 1, "of versions 32, 64 and 96, only the last");
+    assert_eq!(all(&channel, 91).await.unwrap().kvs[0].value, "89");
+    assert_eq!(
+        all(&channel, 89).await.unwrap_err().message(),
+        "etcdserver: mvcc: required revision has been compacted"
+    );
+}
+
+/// 13 MiB of changes overflow the mailbox of a watcher that does not read, and their delete exceeds what the hub holds.
+#[tokio::test]
+async fn slow_watchers_and_large_revisions_lose_nothing() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &["--etcd"]);
+    let (writer, reader) = (channel(&node.address), channel(&node.address));
+    let (mut slow, mut other) =
+        (watch(&reader, watch_request("k", "l", 0)).await, watch(&writer, watch_request("z", "", 0)).await);
+    for round in 0..13 {
+        let one = |number| {
+            Some(request_op::Request::RequestPut(put_request(&format!("k{round:02}{number:03}"), vec![7; 10_000])))
+        };
+        let success = (0..100).map(|number| RequestOp { request: one(number) }).collect();
+        KvClient::new(writer.clone()).txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    }
+    let mut live = watch(&channel(&node.address), watch_request("k", "l", 0)).await;
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    let deleted = KvClient::new(writer.clone()).delete_range(delete).await.unwrap().into_inner();
+    assert_eq!(
+        (deleted.deleted, deleted.header.unwrap().revision, all(&writer, 0).await.unwrap().count),
+        (1300, 15, 0)
+    );
+    assert_eq!(all(&writer, 14).await.unwrap().kvs.len(), 1300);
+    put(&writer, put_request("z", "")).await;
+
+    assert_eq!(next(&mut other).await.events[0].kv.as_ref().unwrap().mod_revision, 16);
+    assert_eq!(next(&mut live).await.events.len(), 1300);
+    let mut revisions = Vec::new();
+    while revisions.len() < 2600 {
+        revisions.extend(next(&mut slow).await.events.into_iter().map(|event| event.kv.unwrap().mod_revision));
+    }
+    assert!(revisions.into_iter().eq((2..15).flat_map(|revision| [revision; 100]).chain([15; 1300])));
+}
+
+#[tokio::test]
+async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
+    const TTL: Duration = Duration::from_secs(3);
+    let mut cluster =
+        Cluster::start(Plan { flags: vec!["--etcd".to_owned()], ..Plan::new(BINARY, SERVE) }).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let follower = cluster.nodes()[cluster.others(leader)[0]].channel();
+    let mut leases = LeaseClient::new(follower.clone());
+    let id = leases.lease_grant(LeaseGrantRequest { ttl: 3, id: 0 }).await.unwrap().into_inner().id;
+    let one = |key| RequestOp {
+        request: Some(request_op::Request::RequestPut(PutRequest { lease: id, ..put_request(key, "") })),
+    };
+    KvClient::new(follower.clone())
+        .txn(TxnRequest { success: vec![one("a"), one("b")], ..Default::default() })
+        .await
+        .unwrap();
+    let mut events = watch(&follower, watch_request("a", "c", 0)).await;
+
+    cluster.kill(leader);
+    let sent = Instant::now();
+    let mut renewed =
+        leases.lease_keep_alive(futures::stream::iter([LeaseKeepAliveRequest { id }])).await.unwrap().into_inner();
+    assert_eq!(next(&mut renewed).await.ttl, 3);
+    let ended = next(&mut events).await;
+    assert!(sent.elapsed() >= TTL, "it ended {:?} after its renewal", sent.elapsed());
+    assert_eq!(ended.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [3, 3]);
+    cluster.restart(leader).unwrap();
+    cluster.settle().await.unwrap();
+    cluster.end().await.unwrap();
+}
