@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use calamus_client::{Credentials, Options};
+use calamus_etcd::key_fits;
 use calamus_etcd::snapshot::{Contents, SnapshotError, SnapshotFile};
 use calamus_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use calamus_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -17,6 +18,7 @@ use calamus_proto::etcd::etcdserverpb::{AuthStatusRequest, AuthenticateRequest, 
 use calamus_proto::etcd::importpb::import_client::ImportClient;
 use calamus_proto::etcd::importpb::import_step::Step;
 use calamus_proto::etcd::importpb::{Begin, Finish, ImportStep, Leases, Versions};
+use calamus_proto::etcd::mvccpb::KeyValue;
 use calamus_tls::{Dialer, Files, Rejected, Role, Tls};
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -169,6 +171,7 @@ async fn import(args: &ImportArgs) -> Result<Report, Failure> {
         (None, Some(path)) => Checked::open(path)?,
         (None, None) => unreachable!("clap requires FILE or --from"),
     };
+    snapshot.check_keys()?;
     let id = rand::random();
     cluster.step(id, Step::Begin(Begin {})).await.map_err(|status| {
         let failure = cluster.failure("the import did not begin", &status);
@@ -295,6 +298,8 @@ struct Checked {
     file: SnapshotFile,
     contents: Contents,
     versions: u64,
+    /// The first version whose key is too long for a cluster.
+    too_long: Option<KeyValue>,
 }
 
 impl Checked {
@@ -319,10 +324,23 @@ impl Checked {
         let check = || -> Result<Checked, SnapshotError> {
             let file = SnapshotFile::open(file)?;
             let contents = file.contents()?;
-            let versions = file.versions().try_fold(0, |count, version| version.map(|_| count + 1))?;
-            Ok(Checked { file, contents, versions })
+            let (mut versions, mut too_long) = (0, None);
+            for version in file.versions() {
+                too_long = too_long.or(version?.kv.filter(|kv| !key_fits(&kv.key)));
+                versions += 1;
+            }
+            Ok(Checked { file, contents, versions, too_long })
         };
         check().map_err(|error| Failure::new(format!("cannot use {name}"), error, ""))
+    }
+
+    fn check_keys(&self) -> Result<(), Failure> {
+        let Some(KeyValue { key, mod_revision, .. }) = &self.too_long else { return Ok(()) };
+        let (start, bytes) = (key[..key.len().min(80)].escape_ascii(), key.len());
+        let why = format!("the key \"{start}...\" of revision {mod_revision} has {bytes} bytes");
+        let next = "in etcd, delete all keys above 2,032 bytes (a zero byte counts twice), write any other key, run \
+                    `etcdctl compact --physical` at the new revision, and take a new snapshot";
+        Err(Failure::new("the snapshot has a key that is too long", why, next))
     }
 
     fn describe(&self) -> Report {
