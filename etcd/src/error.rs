@@ -46,6 +46,7 @@ refusals! {
     ResourceExhausted {
         NO_SPACE = "mvcc: database space exceeded",
         TOO_MANY_REQUESTS = "too many requests",
+        READS_TOO_MUCH = "a transaction that writes may read 250,000 keys or 256 MiB; read outside of it",
         RESPONSE_TOO_LARGE = "the response is too large; read the range in pages, and outside of a transaction that writes",
     }
     FailedPrecondition {
@@ -63,6 +64,7 @@ refusals! {
         AUTH_NOT_ENABLED = "authentication is not enabled",
         NOT_LEADER = "not leader",
         BAD_TRANSFEREE = "bad leader transferee",
+        LEASE_CHANGED = "the keys of the lease have changed",
         IN_USE = "the cluster already has keys, leases or history of etcd; import into a new cluster",
         OTHER_IMPORT = "this import is not running: another one has begun, or it has finished",
     }

@@ -23,7 +23,7 @@ use tonic::metadata::MetadataMap;
 use crate::error::{Refusal, status_of};
 use crate::host::{Host, Permit};
 use crate::layer::{Command, EtcdLayer, Reply, Request};
-use crate::store::{State, View};
+use crate::store::{Budget, State, View};
 use crate::watch::Hub;
 
 /// How long a request is tried again, as in etcd.
@@ -98,8 +98,8 @@ impl Snapshot {
         Ok(Snapshot { state: State::read(&txn)?, txn })
     }
 
-    pub fn view(&self, is_short: bool) -> View<'_, ReadTxn> {
-        View::new(&self.txn, self.state.revision + i64::from(!self.state.deferred.is_empty()), &[], is_short)
+    pub fn view<'a>(&'a self, budget: &'a Budget) -> View<'a, ReadTxn> {
+        View::new(&self.txn, self.state.revision + i64::from(!self.state.deferred.is_empty()), &[], budget)
     }
 
     pub fn must_jump(&self) -> bool {
@@ -205,10 +205,11 @@ impl Etcd {
         snapshot: Snapshot,
         read: impl Fn(&View<'_, ReadTxn>, &State) -> Result<T, LayerError> + Send + 'static,
     ) -> Result<T, Status> {
-        let short = read(&snapshot.view(true), &snapshot.state);
+        let short = read(&snapshot.view(&Budget::new(true, 0)), &snapshot.state);
         match short {
             Err(LayerError::TakesLong) => {
-                self.on_thread(move || read(&snapshot.view(false), &snapshot.state).map_err(status_of)).await
+                self.on_thread(move || read(&snapshot.view(&Budget::unlimited()), &snapshot.state).map_err(status_of))
+                    .await
             }
             done => done.map_err(status_of),
         }
@@ -252,7 +253,7 @@ impl Etcd {
 
     /// Sends a request to the layer, again while that is safe.
     pub(crate) async fn send(&self, request: &Request) -> Result<Reply, Status> {
-        let mut deadline = None;
+        let (mut deadline, mut progress) = (None, None);
         loop {
             let error = match self.node().call::<EtcdLayer>(request).await {
                 Ok(called) => {
@@ -262,8 +263,12 @@ impl Etcd {
                 Err(error) => error,
             };
             if Refusal::within(&error) == Some(Refusal::DELETING) {
-                // The leader is making progress, so only the client's own deadline applies.
-                sleep(PAUSE).await;
+                // While the leader makes progress, only the client's own deadline applies.
+                let applied = Some(self.node().engine().applied().txn_id);
+                if std::mem::replace(&mut progress, applied) != applied {
+                    deadline = None;
+                }
+                pause_or_fail(TxnError::not_committed(reason::TIMEOUT, error.message), &mut deadline).await?;
                 continue;
             }
             let may_repeat =

@@ -76,6 +76,16 @@ impl Permit {
         self.0.as_ref().map(|visitor| visitor.check(&allows)).transpose()
     }
 
+    /// Unlike a check, this records no refusal.
+    pub(crate) fn writes_everything(&self) -> bool {
+        let may = std::cell::Cell::new(true);
+        let note = |rights: &dyn Rights| {
+            may.set(rights.writes(&Span::ALL));
+            true
+        };
+        self.check(note).is_ok() && may.get()
+    }
+
     /// `what` is asked only if the audit log records writes.
     pub(crate) fn begin_record(&self, what: impl FnOnce() -> String) -> WriteRecord<'_> {
         WriteRecord(self.0.as_deref().filter(|visitor| visitor.audits_writes()).map(|visitor| (visitor, what())))

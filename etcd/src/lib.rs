@@ -39,6 +39,7 @@ pub use host::{Host, MemberChange, Permit, Rights, Visitor};
 pub use layer::{EtcdLayer, Reply, Request, Retention};
 pub use span::Span;
 pub use store::KEYS;
+pub use store::layout::key_fits;
 
 /// The version of etcd whose behaviour this follows. Clients parse it, and choose their features by it.
 pub const VERSION: &str = "3.6.0";

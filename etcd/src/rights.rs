@@ -7,6 +7,7 @@ use crate::front::Etcd;
 use crate::host::Rights;
 use crate::layer::Command;
 use crate::span::Span;
+use crate::store::Budget;
 
 impl Etcd {
     /// Whether a user with limited rights may run a command.
@@ -17,7 +18,7 @@ impl Etcd {
             }
             // It takes history from every user.
             Command::Compact(_) => rights.writes(&Span::ALL),
-            Command::Revoke(id) => self.may_end_lease(rights, *id),
+            Command::Revoke(revoke) => revoke.keys.is_some() || rights.writes(&Span::ALL),
             Command::Grant(_) | Command::Renew(_) | Command::Describe(_) | Command::ListLeases(()) => true,
             Command::Alarm(_) => rights.has(Privilege::Membership),
             Command::Import(_) => rights.has(Privilege::Users) && rights.writes(&Span::ALL),
@@ -32,7 +33,7 @@ impl Etcd {
         match operation {
             Operation::RequestRange(range) => rights.reads(&Span::new(&range.key, &range.range_end)),
             Operation::RequestPut(put) => {
-                changes(Span::key(&put.key), put.prev_kv) && (put.lease == 0 || self.may_end_lease(rights, put.lease))
+                changes(Span::key(&put.key), put.prev_kv) && (put.lease == 0 || self.may_join_lease(rights, put.lease))
             }
             Operation::RequestDeleteRange(delete) => changes(Span::new(&delete.key, &delete.range_end), delete.prev_kv),
             Operation::RequestTxn(txn) => {
@@ -43,9 +44,10 @@ impl Etcd {
         }
     }
 
-    /// Whether a user may write all keys of a lease.
-    fn may_end_lease(&self, rights: &dyn Rights, id: i64) -> bool {
-        let keys = || self.applied().ok()?.view(false).leased_keys(id, usize::MAX).ok();
+    /// As in etcd, a user may add to a lease only if it may write the keys there. Otherwise the lease's owner could no longer
+    /// revoke it. No data depends on this, so the first keys are enough.
+    fn may_join_lease(&self, rights: &dyn Rights, id: i64) -> bool {
+        let keys = || self.applied().ok()?.view(&Budget::unlimited()).leased_keys(id, 256).ok();
         rights.writes(&Span::ALL) || keys().is_some_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
     }
 }

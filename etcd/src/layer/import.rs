@@ -19,9 +19,10 @@ const JUMP: i64 = 1_000_000_000;
 /// Leaves room for any number of jumps.
 const MAX_REVISION: i64 = 1 << 62;
 
-/// Jumps at least to the time in microseconds, so that a second restore of one backup also passes the first.
+/// Jumps at least to the time in tenths of a millisecond, so that a second restore of one backup also passes the first.
+/// That has 14 digits, the most that Lua's clients print exactly.
 fn jump(writer: &mut Writer<'_, '_>) {
-    let revision = (writer.state.revision + JUMP).max(writer.txn.wall_micros().min(1 << 53).cast_signed());
+    let revision = (writer.state.revision + JUMP).max((writer.txn.wall_micros() / 100).cast_signed());
     (writer.state.revision, writer.state.compacted) = (revision, Some(revision));
 }
 

@@ -7,6 +7,7 @@ use calamus_proto::etcd::etcdserverpb::{
 };
 use calamus_replication::layer::{LayerError, LeaseClock};
 
+use super::Revoke;
 use super::writer::Writer;
 use crate::error::Refusal;
 use crate::store::LEASES;
@@ -53,7 +54,16 @@ pub(super) fn store(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, id: i64
     Ok(ttl)
 }
 
-pub(super) fn revoke(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, id: i64) -> Result<(), LayerError> {
+pub(super) fn revoke(
+    writer: &mut Writer<'_, '_>,
+    clock: &mut LeaseClock,
+    Revoke { id, keys }: Revoke,
+) -> Result<(), LayerError> {
+    if let Some(checked) = keys
+        && checked != Revoke::hash(&writer.view().leased_keys(id, usize::MAX)?)
+    {
+        return Err(Refusal::LEASE_CHANGED.into());
+    }
     if !writer.txn.delete(LEASES, &id.to_be_bytes())? {
         return Err(Refusal::LEASE_NOT_FOUND.into());
     }
@@ -63,9 +73,11 @@ pub(super) fn revoke(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, id: i6
 }
 
 pub(super) fn expire(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, id: i64) -> Result<(), LayerError> {
-    let ttl = writer.view().lease(id)?;
+    // Otherwise it is due again later.
+    let ttl =
+        writer.view().lease(id)?.filter(|_| writer.state.deferred.is_empty() && writer.state.check_usable().is_ok());
     if ttl.is_some_and(|ttl| clock.has_expired(writer.txn.now(), id.cast_unsigned(), duration(ttl))) {
-        revoke(writer, clock, id)?;
+        revoke(writer, clock, Revoke { id, keys: None })?;
     }
     Ok(())
 }

@@ -38,12 +38,14 @@ use calamus_replication::layer::{Layer, LayerError, LayerTxn, LeaseClock};
 
 use self::compaction::Compactor;
 pub use self::compaction::Retention;
-pub(crate) use self::request::Command;
+pub(crate) use self::request::{Command, Revoke};
 pub use self::request::{Reply, Request};
 use self::writer::Writer;
 use crate::error::Refusal;
-use crate::store::{State, View};
+use crate::store::{Budget, State, View};
 
+/// What a client's write may read, while all other writes wait. That takes about a tenth of a second.
+const READ_BYTES: usize = 256 << 20;
 /// The most alarms that operators may raise.
 const MAX_ALARMS: usize = 64;
 
@@ -67,7 +69,8 @@ impl EtcdLayer {
         let mut reply = Reply::default();
         if command.changes_keys() {
             writer.state.check_usable()?;
-            if !writer.state.deferred.is_empty() {
+            // A compaction may be what frees the space for the rest of the delete.
+            if !writer.state.deferred.is_empty() && !matches!(command, Command::Compact(_)) {
                 return Err(Refusal::DELETING.into());
             }
         }
@@ -75,7 +78,7 @@ impl EtcdLayer {
             Command::Write(operation) => reply.response = Some(txn::run(writer, operation)?),
             Command::Compact(revision) => compaction::compact(writer, revision)?,
             Command::Grant(grant) => reply.lease = Some(leases::grant(writer, &mut self.clock, grant)?),
-            Command::Revoke(id) => leases::revoke(writer, &mut self.clock, id)?,
+            Command::Revoke(revoke) => leases::revoke(writer, &mut self.clock, revoke)?,
             Command::Expire(id) => leases::expire(writer, &mut self.clock, id)?,
             Command::Renew(id) => reply.lease = leases::renew(writer, &mut self.clock, id)?,
             Command::Describe(asked) => reply.lease = leases::describe(writer, &mut self.clock, asked)?,
@@ -110,7 +113,8 @@ impl Layer for EtcdLayer {
         }
         // An error leaves the cache empty.
         let mut state = self.cached.take().map_or_else(|| State::read(&**txn), Ok)?;
-        let mut writer = Writer::new(txn, &mut state);
+        let mut writer =
+            Writer::new(txn, &mut state, if matches!(command, Command::Write(_)) { READ_BYTES } else { usize::MAX });
         if writer.state.must_jump(writer.txn.timeline().0) {
             if !matches!(command, Command::Continue(())) {
                 return Err(Refusal::DELETING.into());
@@ -133,7 +137,7 @@ impl Layer for EtcdLayer {
     }
 
     fn lead(&mut self, _: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
-        let leases = View::new(applied, 0, &[], false).leases()?;
+        let leases = View::new(applied, 0, &[], &Budget::unlimited()).leases()?;
         self.clock.restart(now, leases.into_iter().map(|(id, _)| id.cast_unsigned()));
         Ok(())
     }
@@ -143,13 +147,16 @@ impl Layer for EtcdLayer {
     }
 
     fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
-        let (state, view) = (State::read(applied)?, View::new(applied, 0, &[], false));
+        let (state, budget) = (State::read(applied)?, Budget::unlimited());
+        let (view, must_jump) =
+            (View::new(applied, 0, &[], &budget), state.must_jump(applied.view().superblock.timeline.0));
         let mut chores = Vec::new();
-        if !state.deferred.is_empty() || state.must_jump(applied.view().superblock.timeline.0) {
+        if must_jump || !state.deferred.is_empty() {
             chores.push(Command::Continue(()));
-        } else if state.format != 0 && state.check_usable().is_ok() {
+        }
+        if !must_jump && state.format != 0 && state.check_usable().is_ok() {
             let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
-            let due = self.clock.due(now, applied.txn_id(), ttl_of)?;
+            let due = if chores.is_empty() { self.clock.due(now, applied.txn_id(), ttl_of)? } else { Vec::new() };
             chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
             chores.extend(self.compactor.due(&state, now).map(Command::Compact));
             if view.first_change()?.is_some_and(|first| first.revision < state.oldest()) {

@@ -1,5 +1,6 @@
 //! The messages between a node and the leader. Nodes of different versions exchange them, so their numbers are fixed.
 
+use bytes::Bytes;
 use calamus_proto::etcd::etcdserverpb::{
     AlarmMember, AlarmRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, RequestOp,
     ResponseOp,
@@ -25,8 +26,8 @@ pub(crate) enum Command {
     Compact(i64),
     #[prost(message, tag = "3")]
     Grant(LeaseGrantRequest),
-    #[prost(int64, tag = "4")]
-    Revoke(i64),
+    #[prost(message, tag = "4")]
+    Revoke(Revoke),
     #[prost(int64, tag = "5")]
     Expire(i64),
     #[prost(int64, tag = "6")]
@@ -49,9 +50,26 @@ pub(crate) enum Command {
     Publish(Member),
 }
 
+#[derive(Clone, Copy, Message)]
+pub(crate) struct Revoke {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// For a user with limited rights: the [hash](Self::hash) of the keys that were checked. It must still have those.
+    #[prost(fixed64, optional, tag = "2")]
+    pub keys: Option<u64>,
+}
+
+impl Revoke {
+    pub fn hash(keys: &[Bytes]) -> u64 {
+        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+        keys.iter().for_each(|key| hash.update(&key.encode_length_delimited_to_vec()));
+        u64::from_le_bytes(*hash.finish().as_ref().first_chunk().expect("a hash has 32 bytes"))
+    }
+}
+
 impl Command {
     pub fn changes_keys(&self) -> bool {
-        matches!(self, Self::Write(_) | Self::Compact(_) | Self::Grant(_) | Self::Revoke(_) | Self::Expire(_))
+        matches!(self, Self::Write(_) | Self::Compact(_) | Self::Grant(_) | Self::Revoke(_))
     }
 
     /// Whether it may run twice.

@@ -49,7 +49,7 @@ fn choose(writer: &Writer<'_, '_>, txn: TxnRequest, puts: &mut bool) -> Result<S
     for operation in if succeeded { txn.success } else { txn.failure } {
         let request = operation.request.ok_or(Refusal::KEY_NOT_FOUND)?;
         match &request {
-            Request::RequestRange(range) => writer.state.check_revision(range.revision)?,
+            Request::RequestRange(range) => writer.state.check_txn_revision(range.revision)?,
             Request::RequestPut(put) => {
                 *puts = true;
                 if (put.ignore_value || put.ignore_lease) && writer.view().stored(&put.key)?.is_none() {

@@ -10,7 +10,7 @@ use calamus_replication::layer::{LayerError, LayerTxn};
 use crate::error::Refusal;
 use crate::span::{Span, after};
 use crate::store::layout::{leased, mark};
-use crate::store::{Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View};
+use crate::store::{Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View};
 
 /// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a key may change three
 /// pages of its own.
@@ -30,6 +30,7 @@ pub(super) struct Writer<'a, 'b> {
     subs: u32,
     deferred: Vec<Deferred>,
     part: Part,
+    budget: Budget,
 }
 
 /// What a transaction has deleted so far.
@@ -51,8 +52,9 @@ impl Part {
 }
 
 impl<'a, 'b> Writer<'a, 'b> {
-    pub fn new(txn: &'a mut LayerTxn<'b>, state: &'a mut State) -> Self {
-        Writer { txn, state, room: RESPONSE_BYTES, subs: 0, deferred: Vec::new(), part: Part::default() }
+    pub fn new(txn: &'a mut LayerTxn<'b>, state: &'a mut State, read_bytes: usize) -> Self {
+        let budget = Budget::new(txn.may_take_long().is_err(), read_bytes);
+        Writer { txn, state, room: RESPONSE_BYTES, subs: 0, deferred: Vec::new(), part: Part::default(), budget }
     }
 
     /// The revision that the transaction sees now.
@@ -61,7 +63,7 @@ impl<'a, 'b> Writer<'a, 'b> {
     }
 
     pub fn view(&self) -> View<'_, Batch> {
-        View::new(&**self.txn, self.revision(), &self.deferred, self.txn.may_take_long().is_err())
+        View::new(&**self.txn, self.revision(), &self.deferred, &self.budget)
     }
 
     /// Takes the next `count` positions, and returns the first.

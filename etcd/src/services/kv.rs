@@ -23,7 +23,7 @@ use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::Command;
 use crate::span::Span;
-use crate::store::has_filter;
+use crate::store::{Budget, has_filter};
 use crate::{check, watch};
 
 /// The largest response of a read, as in etcd.
@@ -103,7 +103,7 @@ impl Kv for Etcd {
         let reply = self.call(&permit, Command::Compact(revision)).await;
         record.end(&reply);
         let header = self.header(reply?.revision);
-        let first = || self.applied()?.view(false).first_change().map_err(status_of);
+        let first = || self.applied()?.view(&Budget::unlimited()).first_change().map_err(status_of);
         while physical && first()?.is_some_and(|first| first.revision < revision) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -157,7 +157,7 @@ impl Etcd {
             let (succeeded, mut room) = (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
             let mut responses = Vec::new();
             for range in if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(range_of) {
-                state.check_revision(range.revision)?;
+                state.check_txn_revision(range.revision)?;
                 let header = Some(ResponseHeader { revision: state.revision, ..ResponseHeader::default() });
                 let response = RangeResponse { header, ..view.range(range, state.revision, &mut room)? };
                 responses.push(ResponseOp { response: Some(Done::ResponseRange(response)) });

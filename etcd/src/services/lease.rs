@@ -14,7 +14,7 @@ use super::Answer;
 use crate::error::Refusal;
 use crate::front::Etcd;
 use crate::host::Permit;
-use crate::layer::Command;
+use crate::layer::{Command, Reply, Revoke};
 use crate::span::Span;
 
 /// The renewals of one stream that share a quorum round.
@@ -29,12 +29,8 @@ impl Lease for Etcd {
 
     async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> Answer<LeaseRevokeResponse> {
         let (permit, LeaseRevokeRequest { id }) = self.open(request).await?;
-        if !self.node().leads() && permit.check(|rights| rights.writes(&Span::ALL)).is_err() {
-            // The rights depend on the keys that the lease has now.
-            self.snapshot(false).await?;
-        }
         let mut record = permit.begin_record(|| format!("revoke {id:x}"));
-        let reply = self.call(&permit, Command::Revoke(id)).await;
+        let reply = self.revoke(&permit, id).await;
         record.end(&reply);
         Ok(Response::new(LeaseRevokeResponse { header: self.header(reply?.revision) }))
     }
@@ -98,6 +94,23 @@ impl Etcd {
             ttl: lease.ttl,
             error: String::new(),
         })
+    }
+
+    /// A user needs the right to write all keys of the lease.
+    async fn revoke(&self, permit: &Permit, id: i64) -> Result<Reply, Status> {
+        loop {
+            let mut keys = None;
+            if !permit.writes_everything() {
+                let held =
+                    self.read(self.snapshot(false).await?, move |view, _| view.leased_keys(id, usize::MAX)).await?;
+                permit.check(|rights| held.iter().all(|key| rights.writes(&Span::key(key))))?;
+                keys = Some(Revoke::hash(&held));
+            }
+            match self.call(permit, Command::Revoke(Revoke { id, keys })).await {
+                Err(status) if Refusal::LEASE_CHANGED.is(&status) => {}
+                reply => return reply,
+            }
+        }
     }
 
     /// Passes a stream on until [`Self::stream_end`], and then fails.

@@ -23,6 +23,7 @@ use crate::front::{Etcd, Snapshot};
 use crate::host::Permit;
 use crate::layer::Command;
 use crate::snapshot::{Contents, SnapshotWriter};
+use crate::store::Budget;
 
 const BLOB_BYTES: u64 = 256 << 10;
 /// The SHA-256 at the end of the file, which etcd sends as a message of its own.
@@ -98,7 +99,7 @@ pub(super) async fn snapshot(
 fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, Status> {
     let scratch = || tempfile::tempfile_in(&etcd.options().scratch).map_err(scratch_failed);
     let revision = snapshot.state.revision;
-    let mut leases = snapshot.view(false).leases().map_err(status_of)?;
+    let mut leases = snapshot.view(&Budget::unlimited()).leases().map_err(status_of)?;
     // A lease whose keys are being deleted still holds them at this revision. It expires after the restore.
     leases.extend(snapshot.state.deferred.iter().filter_map(|delete| Some((delete.lease?, 1))));
     let leases = leases.into_iter().map(|(id, ttl_seconds)| Lease { id, ttl_seconds }).collect();

@@ -10,7 +10,7 @@ use tonic::Status;
 use crate::error::status_of;
 use crate::front::{Etcd, Snapshot};
 use crate::span::Span;
-use crate::store::Record;
+use crate::store::{Budget, Record};
 
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -57,7 +57,7 @@ impl Pages {
     fn read(&mut self, snapshot: &Snapshot, span: &Span) -> Result<Vec<(Bytes, Record)>, LayerError> {
         snapshot.state.check_revision(self.revision)?;
         let (mut page, mut bytes) = (Vec::new(), 0);
-        snapshot.view(false).scan(span, self.revision, |key, record| {
+        snapshot.view(&Budget::unlimited()).scan(span, self.revision, |key, record| {
             if page.len() as i64 == self.left {
                 return Ok(ControlFlow::Break(()));
             }

@@ -39,7 +39,7 @@ const DEFAULT_TTL: i64 = 60;
 impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
         let (permit, LockRequest { name, lease }) = self.open(request).await?;
-        let (place, header) = self.acquire(permit, name, lease, None).await?;
+        let (place, header) = self.acquire(permit, name, lease, Bytes::new()).await?;
         Ok(Response::new(LockResponse { header, key: place.key }))
     }
 
@@ -53,14 +53,14 @@ impl Lock for Etcd {
 impl Election for Etcd {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
         let (permit, CampaignRequest { name, lease, value }) = self.open(request).await?;
-        let (place, header) = self.acquire(permit, name, lease, Some(value)).await?;
+        let (place, header) = self.acquire(permit, name, lease, value).await?;
         Ok(Response::new(CampaignResponse { header, leader: Some(place) }))
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Answer<ProclaimResponse> {
         let (permit, ProclaimRequest { leader, value }) = self.open(request).await?;
         let place = leader.ok_or_else(no_leader_key)?;
-        match self.if_created(&permit, &place, put(&place, value), None).await? {
+        match self.if_created(&permit, &place, put(&place, value)).await? {
             TxnResponse { succeeded: true, header, .. } => Ok(Response::new(ProclaimResponse { header })),
             _ => Err(Status::unknown("election: not leader")),
         }
@@ -100,7 +100,7 @@ impl Election for Etcd {
     async fn resign(&self, request: Request<ResignRequest>) -> Answer<ResignResponse> {
         let (permit, ResignRequest { leader }) = self.open(request).await?;
         let place = leader.ok_or_else(no_leader_key)?;
-        let header = self.if_created(&permit, &place, delete(place.key.clone()), None).await?.header;
+        let header = self.if_created(&permit, &place, delete(place.key.clone())).await?.header;
         Ok(Response::new(ResignResponse { header }))
     }
 }
@@ -112,7 +112,7 @@ impl Etcd {
         permit: Permit,
         name: Bytes,
         mut lease: i64,
-        value: Option<Bytes>,
+        value: Bytes,
     ) -> Result<(LeaderKey, Option<ResponseHeader>), Status> {
         if lease == 0 {
             lease = self.grant(&permit, LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id;
@@ -120,31 +120,25 @@ impl Etcd {
         let sign = if lease < 0 { "-" } else { "" };
         let key = [&name[..], format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
         let mut place = LeaderKey { name, key, rev: 0, lease };
-        let get = Operation::RequestRange(RangeRequest { key: place.key.clone(), ..RangeRequest::default() });
-        let create = put(&place, value.clone().unwrap_or_default());
-        let enter = || self.if_created(&permit, &place, create.clone(), Some(get.clone()));
-        let mut entered = match enter().await {
-            // The compare makes a second try harmless.
+        let enter = PutRequest { key: place.key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
+        let enter = || self.write(&permit, Operation::RequestPut(enter.clone()));
+        let (entered, header) = match enter().await {
+            // A second put keeps the place in the queue.
             Err(status) if Refusal::LEADER_FAILED.is(&status) => enter().await?,
             entered => entered?,
         };
-        let existing = match entered.responses.pop().and_then(|done| done.response) {
-            Some(Done::ResponseRange(mut range)) => range.kvs.pop(),
-            _ => None,
-        };
-        place.rev = existing.as_ref().map_or(entered.header.unwrap_or_default().revision, |pair| pair.create_revision);
+        let existing = if let Done::ResponsePut(put) = entered { put.prev_kv } else { None };
+        let written = header.unwrap_or_default().revision;
+        place.rev = existing.as_ref().map_or(written, |pair| pair.create_revision);
         // A contender that had its key before may own the lock through another call.
-        let mut leave = Leave(existing.is_none().then(|| (self.clone(), permit.clone(), place.clone())));
-        if let Some(value) = value.filter(|value| existing.is_some_and(|pair| pair.value != value)) {
-            self.if_created(&permit, &place, put(&place, value), None).await?;
-        }
+        let mut leave = Leave(existing.is_none().then(|| (self.clone(), permit.clone(), place.key.clone(), written)));
         loop {
             let last_before = RangeRequest {
                 sort_order: SortOrder::Descend.into(),
                 max_create_revision: place.rev - 1,
                 ..first(&place.name, 0)
             };
-            let look = self.if_created(&permit, &place, Operation::RequestRange(last_before), None);
+            let look = self.if_created(&permit, &place, Operation::RequestRange(last_before));
             let TxnResponse { header, mut responses, .. } = look.await?;
             let Some(Done::ResponseRange(mut before)) = responses.pop().and_then(|done| done.response) else {
                 return Err(Status::unknown("mutex: session is expired"));
@@ -161,24 +155,10 @@ impl Etcd {
         }
     }
 
-    /// Runs `then` if the key of `place` was created at its revision, which is 0 for a missing key.
-    async fn if_created(
-        &self,
-        permit: &Permit,
-        place: &LeaderKey,
-        then: Operation,
-        otherwise: Option<Operation>,
-    ) -> Result<TxnResponse, Status> {
-        let target_union = Some(TargetUnion::CreateRevision(place.rev));
-        let compare = Compare {
-            target: CompareTarget::Create.into(),
-            key: place.key.clone(),
-            target_union,
-            ..Default::default()
-        };
-        let [success, failure] =
-            [Some(then), otherwise].map(|one| one.into_iter().map(|one| RequestOp { request: Some(one) }).collect());
-        self.run_txn(permit, TxnRequest { compare: vec![compare], success, failure }).await
+    /// Runs `then` if the key of `place` still is the one that was created at its revision.
+    async fn if_created(&self, permit: &Permit, place: &LeaderKey, then: Operation) -> Result<TxnResponse, Status> {
+        let txn = guarded(place.key.clone(), CompareTarget::Create, TargetUnion::CreateRevision(place.rev), then);
+        self.run_txn(permit, txn).await
     }
 
     async fn leader_at(&self, permit: &Permit, name: &[u8], revision: i64) -> Result<Option<KeyValue>, Status> {
@@ -191,16 +171,25 @@ impl Etcd {
     }
 }
 
-/// Takes a contender out of the queue if its call fails, or if its client leaves.
-struct Leave(Option<(Etcd, Permit, LeaderKey)>);
+/// Takes a contender out of the queue if its call fails, or if its client leaves. It holds the key, and the revision that
+/// wrote it. A later call with the same lease writes the key again, so that it never loses the lock to this delete.
+struct Leave(Option<(Etcd, Permit, Bytes, i64)>);
 
 impl Drop for Leave {
     fn drop(&mut self) {
-        if let (Some((etcd, permit, place)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+        if let (Some((etcd, permit, key, written)), Ok(runtime)) =
+            (self.0.take(), tokio::runtime::Handle::try_current())
+        {
+            let txn = guarded(key.clone(), CompareTarget::Mod, TargetUnion::ModRevision(written), delete(key));
             // If this fails too, the key ends with its lease.
-            runtime.spawn(async move { etcd.if_created(&permit, &place, delete(place.key.clone()), None).await });
+            runtime.spawn(async move { etcd.run_txn(&permit, txn).await });
         }
     }
+}
+
+fn guarded(key: Bytes, target: CompareTarget, equals: TargetUnion, then: Operation) -> TxnRequest {
+    let compare = Compare { target: target.into(), key, target_union: Some(equals), ..Compare::default() };
+    TxnRequest { compare: vec![compare], success: vec![RequestOp { request: Some(then) }], failure: Vec::new() }
 }
 
 /// Reads the first contender.

@@ -23,8 +23,9 @@ const CHANGE_HEADER_BYTES: usize = 7;
 /// Of a key's versions, one in so many has a mark.
 const MARK_EVERY: i64 = 32;
 
-/// Whether the marks of a key fit the engine's keys. Zero bytes count twice.
-pub(crate) fn key_fits(key: &[u8]) -> bool {
+/// Whether a key may be stored: up to 2,032 bytes, of which zero bytes count twice.
+#[must_use]
+pub fn key_fits(key: &[u8]) -> bool {
     const LONGEST: usize = MAX_KEY_BYTES - 16;
     key.len() <= LONGEST / 2 || key.len() + key.iter().filter(|byte| **byte == 0).count() <= LONGEST
 }

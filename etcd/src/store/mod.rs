@@ -30,7 +30,7 @@ mod view;
 pub(crate) use layout::{Change, Position, Record};
 pub(crate) use range::has_filter;
 pub(crate) use state::{Deferred, State};
-pub(crate) use view::{Trees, View};
+pub(crate) use view::{Budget, Trees, View};
 
 /// The tree with the newest value of each key. Clients of Calamus' own API may read it; see [`value_of`](crate::value_of).
 pub const KEYS: &str = "$etcd";

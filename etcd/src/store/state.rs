@@ -115,6 +115,11 @@ impl State {
         }
     }
 
+    /// The same within a transaction, where etcd also compares a negative revision with the compacted one.
+    pub fn check_txn_revision(&self, revision: i64) -> Result<(), Refusal> {
+        if revision != 0 && revision < self.oldest() { Err(Refusal::COMPACTED) } else { self.check_revision(revision) }
+    }
+
     /// Fails while the keys may not be used.
     pub fn check_usable(&self) -> Result<(), Refusal> {
         match self.importing {

@@ -11,10 +11,28 @@ use calamus_replication::layer::LayerError;
 
 use super::layout::{decode_mark, leased, mark};
 use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record};
+use crate::error::Refusal;
 use crate::span::{Span, after};
 
 /// How much a view reads on a thread that it shares with other tasks. An entry counts as 1 KiB, or its size.
 const SHORT_BYTES: usize = 512 << 10;
+
+/// What a request may still read, in all of its views.
+pub(crate) struct Budget {
+    left: Cell<usize>,
+    is_short: bool,
+}
+
+impl Budget {
+    /// A short one ends with [`LayerError::TakesLong`], and any other after `bytes`.
+    pub fn new(is_short: bool, bytes: usize) -> Budget {
+        Budget { left: Cell::new(if is_short { SHORT_BYTES } else { bytes }), is_short }
+    }
+
+    pub fn unlimited() -> Budget {
+        Budget::new(false, usize::MAX)
+    }
+}
 
 /// What snapshots and transactions have in common. A missing tree is empty.
 pub(crate) trait Trees {
@@ -56,34 +74,34 @@ impl Trees for Batch {
     }
 }
 
-/// A reader of keys, changes and leases. It fails with [`LayerError::TakesLong`] if it is short and reads too much.
+/// A reader of keys, changes and leases. It fails once its budget is spent.
 pub(crate) struct View<'a, T> {
     trees: &'a T,
     /// The revision of the newest change in the trees. It may be incomplete.
     newest: i64,
     /// The deletes that the open transaction has deferred. Its later operations must not see their keys.
     deferred: &'a [Deferred],
-    /// What a short view may still read.
-    short_bytes: Cell<Option<usize>>,
+    budget: &'a Budget,
 }
 
 /// Whether to go on with the next key.
 pub(crate) type Flow = Result<ControlFlow<()>, LayerError>;
 
 impl<'a, T: Trees> View<'a, T> {
-    pub fn new(trees: &'a T, newest: i64, deferred: &'a [Deferred], is_short: bool) -> Self {
-        View { trees, newest, deferred, short_bytes: Cell::new(is_short.then_some(SHORT_BYTES)) }
+    pub fn new(trees: &'a T, newest: i64, deferred: &'a [Deferred], budget: &'a Budget) -> Self {
+        View { trees, newest, deferred, budget }
     }
 
-    /// Fails if the view is short.
+    /// Fails if the budget is short.
     pub fn may_take_long(&self) -> Result<(), LayerError> {
-        self.short_bytes.get().map_or(Ok(()), |_| Err(LayerError::TakesLong))
+        if self.budget.is_short { Err(LayerError::TakesLong) } else { Ok(()) }
     }
 
     fn spend(&self, bytes: usize) -> Result<(), LayerError> {
-        if let Some(left) = self.short_bytes.get() {
-            self.short_bytes.set(Some(left.checked_sub(bytes.max(1024)).ok_or(LayerError::TakesLong)?));
-        }
+        let Some(left) = self.budget.left.get().checked_sub(bytes.max(1024)) else {
+            return self.may_take_long().and(Err(Refusal::READS_TOO_MUCH.into()));
+        };
+        self.budget.left.set(left);
         Ok(())
     }
 
@@ -200,7 +218,10 @@ impl<'a, T: Trees> View<'a, T> {
         }
         if self.deferred.is_empty() && !span.is_one_key() {
             self.may_take_long()?;
+            self.spend(0)?;
             let mut count = self.trees.count(KEYS, span.bounds())? as i64;
+            // It has visited each leaf. One count of any size is allowed, and half of the budget stays for the rest.
+            self.spend((count as usize).saturating_mul(16).min(self.budget.left.get() / 2))?;
             // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats reading every key.
             if self.newest - revision <= count {
                 self.changes(Position::start_of(revision + 1), |change| {

@@ -1,6 +1,6 @@
 //! Reads each new change once, and hands it to the watchers that have caught up.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -70,8 +70,8 @@ struct Watchers {
     /// The next change to read. It has a meaning only while there are watchers.
     next: Position,
     all: HashMap<Token, Joined>,
-    by_key: HashMap<Bytes, Vec<Token>>,
-    by_range: Vec<(Token, Span)>,
+    by_key: HashMap<Bytes, BTreeSet<Token>>,
+    by_range: BTreeMap<Token, Span>,
 }
 
 #[derive(Default)]
@@ -119,9 +119,9 @@ impl Hub {
             return false;
         }
         if span.is_one_key() {
-            watchers.by_key.entry(span.start.clone()).or_default().push(token);
+            watchers.by_key.entry(span.start.clone()).or_default().insert(token);
         } else {
-            watchers.by_range.push((token, span.clone()));
+            watchers.by_range.insert(token, span.clone());
         }
         watchers.all.insert(token, Joined { span: span.clone(), from, mailbox: mailbox.clone() });
         true
@@ -199,9 +199,9 @@ impl Watchers {
     fn remove(&mut self, token: Token) -> Option<Joined> {
         let joined = self.all.remove(&token)?;
         match self.by_key.get_mut(&joined.span.start).filter(|_| joined.span.is_one_key()) {
-            Some(tokens) if tokens.len() > 1 => tokens.retain(|other| *other != token),
+            Some(tokens) if tokens.len() > 1 => drop(tokens.remove(&token)),
             Some(_) => drop(self.by_key.remove(&joined.span.start)),
-            None => self.by_range.retain(|(other, _)| *other != token),
+            None => drop(self.by_range.remove(&token)),
         }
         Some(joined)
     }

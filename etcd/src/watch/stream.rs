@@ -30,6 +30,8 @@ const RESPONSE_BYTES: usize = 1 << 20;
 /// Up to so many new changes go out as one response for each revision, as etcd sends them. More share one.
 const SEPARATE_CHANGES: usize = 8;
 const MAX_WATCHERS: usize = 100_000;
+/// The key and the range's end of a watcher together. No stored key has half of that.
+const MAX_SPAN_BYTES: usize = 4 << 10;
 /// The `watch_id` of a response that concerns no watcher, or all of them.
 const NO_ID: i64 = -1;
 
@@ -159,6 +161,7 @@ impl WatchStream {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
+        request.filters = [0, 1].into_iter().filter(|filter| request.filters.contains(filter)).collect();
         // A slice would keep the connection's whole buffer for as long as the watcher lives.
         (request.key, request.range_end) =
             (Bytes::copy_from_slice(&request.key), Bytes::copy_from_slice(&request.range_end));
@@ -166,6 +169,9 @@ impl WatchStream {
         let refusal = match self.permit.check(|rights| rights.reads(&span)) {
             _ if request.start_revision < 0 => Status::from(Refusal::COMPACTED).message().to_owned(),
             Err(status) => reason_of(&status),
+            Ok(_) if request.key.len() + request.range_end.len() > MAX_SPAN_BYTES => {
+                reason_of(&Refusal::TOO_LARGE.into())
+            }
             Ok(_) if span.is_empty() => "mvcc: watcher range is empty".to_owned(),
             Ok(_) if request.watch_id != 0 && self.tokens.contains_key(&request.watch_id) => {
                 "mvcc: duplicate watch ID provided on the WatchStream".to_owned()

@@ -53,7 +53,9 @@ impl LeaseClock {
     /// For a node that begins to lead: gives these leases, and all that it knows, their full time again.
     pub fn restart(&mut self, reading: Duration, stored: impl IntoIterator<Item = u64>) {
         self.advance(reading);
-        self.leases.values_mut().for_each(|times| times.renewed = self.now);
+        // Another leader may have granted an id again, with a shorter time.
+        self.leases.values_mut().for_each(|times| (times.renewed, times.check_at) = (self.now, self.now));
+        self.checks = self.leases.keys().map(|id| (self.now, *id)).collect();
         stored.into_iter().for_each(|id| self.renew(reading, id));
     }
 

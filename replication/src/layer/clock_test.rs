@@ -44,6 +44,15 @@ fn a_new_leader_gives_the_full_time_again() {
 }
 
 #[test]
+fn an_id_that_another_leader_has_granted_again_gets_its_new_time() {
+    let mut clock = LeaseClock::default();
+    clock.grant(at(0), 1, TxnId(1));
+    assert!(clock.due(at(100), TxnId(1), |_| Ok(Some(1000 * TTL))).unwrap().is_empty());
+    clock.restart(at(200), [1]);
+    assert_eq!(first_due(&mut clock, 200), 2300);
+}
+
+#[test]
 fn a_lease_is_remembered_until_its_end_is_applied() {
     let mut clock = LeaseClock::default();
     let known = |clock: &mut LeaseClock, millis, applied, stored: bool| {

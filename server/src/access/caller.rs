@@ -319,14 +319,14 @@ impl State {
                 let text = "this call needs a certificate or a token: pass --certs with a user's directory, or --user";
                 return Err(TxnError::invalid(reason::NOT_SIGNED_IN, text));
             }
-            Who::Certificate(_) if !policy.is_enabled() => None,
+            Who::Certificate(_) if !self.access.is_on(policy) => None,
             Who::Certificate(name) => Some(policy.user(name).ok_or_else(|| {
                 let text = format!("the certificate names {name:?}, who is not a user; `calamus user add` creates one");
                 TxnError::invalid(reason::UNKNOWN_USER, text)
             })?),
             Who::Token(token) => Some(policy.holder_of(token).ok_or_else(bad_token)?),
         };
-        Ok(user.filter(|_| policy.is_enabled()))
+        Ok(user.filter(|_| self.access.is_on(policy)))
     }
 
     fn record(&self, what: &str, outcome: Result<(), &TxnError>) {
@@ -346,7 +346,7 @@ fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
     let is_open = access.tls.is_none() || access.allow_plain && !access.policy()?.is_enabled();
     let text = if !is_open {
         "this node requires TLS: pass --certs DIR, or give the client the cluster's ca.crt"
-    } else if call.is_about_users() {
+    } else if call.is_about_users() || access.tls.is_some() && call.changes_users_of_etcd() {
         "users and roles need TLS: start the nodes with --certs, and pass --certs here too"
     } else {
         return Ok(());

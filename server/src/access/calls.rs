@@ -98,6 +98,12 @@ impl Call {
         self.path.starts_with("/calamus.v1.Auth/")
     }
 
+    /// Whether it needs TLS on a node that has certificates, even if that takes plain connections.
+    pub fn changes_users_of_etcd(&self) -> bool {
+        let only_signs_in = self.path.ends_with("/Authenticate") || self.path.ends_with("/AuthStatus");
+        self.path.starts_with(crate::etcd::AUTH_PREFIX) && !only_signs_in || self.path.starts_with("/importpb.")
+    }
+
     /// The name for people, such as `Kv.Get`.
     pub fn name(&self) -> String {
         let name = self.path.rsplit('.').next().unwrap_or(self.path).replace('/', ".");

@@ -36,7 +36,7 @@ pub fn apply(mut stored: Stored, change: &Change, verifier: Option<Verifier>) ->
             change_user(&mut stored, &UserChange { add_roles, ..user.clone() }, verifier)?;
             stored.enabled = true;
         }
-        Change::Disable(_) => stored.enabled = false,
+        Change::Disable(_) => (stored.enabled, stored.etcd_enabled) = (false, false),
         Change::AddUser(user) => {
             add_user(&mut stored, &user.name)?;
             change_user(&mut stored, user, verifier)?;

@@ -117,6 +117,11 @@ impl Access {
         &self.audit
     }
 
+    /// Whether users are checked. With TLS required, etcd's switch guards this API too, or its users could use it to do anything.
+    pub fn is_on(&self, policy: &Policy) -> bool {
+        policy.is_enabled() || !self.allow_plain && policy.guards_etcd()
+    }
+
     /// Whether calls need neither a check nor a record.
     fn is_inactive(&self) -> bool {
         self.tls.is_none() && !self.audit.is_on()
@@ -129,7 +134,7 @@ impl Access {
 
     /// Fails while this node may lack the policy only because it is new. Call it before [`Self::policy`].
     fn check_caught_up(&self) -> Result<(), TxnError> {
-        if self.allow_plain || self.has_been_ready.load(Ordering::Acquire) || self.policy()?.is_enabled() {
+        if self.allow_plain || self.has_been_ready.load(Ordering::Acquire) || self.policy()?.guards_etcd() {
             return Ok(());
         }
         let text = "this node has not caught up with its cluster, so it does not know the users yet; use another node";
@@ -175,7 +180,7 @@ impl Access {
         Security {
             tls: tls.into(),
             exposed: self.listens_beyond_loopback && self.allow_plain,
-            access_control: self.tls.is_some() && self.policy().is_ok_and(|policy| policy.is_enabled()),
+            access_control: self.tls.is_some() && self.policy().is_ok_and(|policy| self.is_on(&policy)),
             expires_at: first.map(|first| first.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()),
             expires_first: first.map(|first| first.holder.to_string()).unwrap_or_default(),
         }

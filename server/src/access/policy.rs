@@ -33,7 +33,7 @@ pub struct Stored {
     /// Without [`ADMIN`].
     #[prost(message, repeated, tag = "3")]
     pub roles: Vec<AccessRole>,
-    /// etcd's `auth enable`. It concerns only etcd's API.
+    /// etcd's `auth enable`. On a node that takes plain connections, it concerns only etcd's API.
     #[prost(bool, tag = "4")]
     pub etcd_enabled: bool,
 }

@@ -133,8 +133,8 @@ impl Gate {
             } else {
                 request.extensions_mut().insert(Permit::new(visit));
             }
-            if admitted.call.stays_open {
-                // Its requests are small, are read one by one, and never end.
+            if ["/Watch", "/LeaseKeepAlive"].iter().any(|name| admitted.call.path.ends_with(name)) {
+                // Its requests never end. They are read one by one, and little of each is kept.
                 return request;
             }
         } else if admitted.caller.is_active() {

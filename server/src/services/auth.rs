@@ -54,7 +54,12 @@ impl Auth for AuthService {
         let user = policy.user(name).filter(|_| !caller.is_node());
         let mut roles = policy.stored().all_roles();
         roles.retain(|role| user.is_some_and(|(user, _)| user.roles.contains(&role.name)));
-        Ok(Response::new(WhoAmIResponse { enabled: policy.is_enabled(), name: name.into(), by: by.into(), roles }))
+        Ok(Response::new(WhoAmIResponse {
+            enabled: self.access.is_on(&policy),
+            name: name.into(),
+            by: by.into(),
+            roles,
+        }))
     }
 
     async fn list(&self, request: Request<ListAccessRequest>) -> Result<Response<ListAccessResponse>, Status> {
@@ -66,7 +71,7 @@ impl Auth for AuthService {
             has_password: user.verifier.is_some() || !user.bcrypt.is_empty(),
         };
         let users = stored.users.iter().map(user).collect();
-        Ok(Response::new(ListAccessResponse { enabled: stored.enabled, users, roles: stored.all_roles() }))
+        Ok(Response::new(ListAccessResponse { enabled: self.access.is_on(&policy), users, roles: stored.all_roles() }))
     }
 
     async fn change(&self, request: Request<ChangeAccessRequest>) -> Result<Response<ChangeAccessResponse>, Status> {

@@ -25,6 +25,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod auth;
+mod authority;
 mod backup;
 pub(crate) mod bodies;
 pub(crate) mod cluster;

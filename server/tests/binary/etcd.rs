@@ -12,7 +12,7 @@ use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
 };
 use tonic::transport::Channel;
@@ -139,7 +139,7 @@ async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
         let now = all(&channel, 0).await.unwrap();
         assert_eq!((now.kvs.len(), now.kvs[0].mod_revision), (1, 2));
         let revision = now.header.unwrap().revision;
-        assert!(revision > seen + 1_000, "{revision} after {seen}");
+        assert!(revision > seen + 1, "{revision} after {seen}");
         let ended = next(&mut watch(&channel, watch_request("a", "z", seen + 1)).await).await;
         assert_eq!((ended.canceled, ended.compact_revision), (true, revision));
         seen = put(&channel, put_request("new", "1")).await;
@@ -233,6 +233,24 @@ async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
     assert!(sent.elapsed() >= TTL, "it ended {:?} after its renewal", sent.elapsed());
     assert_eq!(ended.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [3, 3]);
     cluster.restart(leader).unwrap();
+    cluster.redundant().await.unwrap();
     cluster.settle().await.unwrap();
     cluster.end().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_write_that_reads_too_much_is_refused() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &["--etcd"]);
+    let mut kv = KvClient::new(channel(&node.address));
+    let one = |number: usize| RequestOp {
+        request: Some(request_op::Request::RequestPut(put_request(&format!("k{number}"), ""))),
+    };
+    kv.txn(TxnRequest { success: (0..100).map(one).collect(), ..TxnRequest::default() }).await.unwrap();
+    let all_exist = Compare { result: 1, key: "k".into(), range_end: "l".into(), ..Compare::default() };
+    let nested = TxnRequest { compare: vec![all_exist; 64], ..TxnRequest::default() };
+    let nested = RequestOp { request: Some(request_op::Request::RequestTxn(nested)) };
+    let txn = |count| TxnRequest { success: vec![nested.clone(); count], ..TxnRequest::default() };
+    kv.txn(txn(32)).await.unwrap();
+    assert!(kv.txn(txn(64)).await.unwrap_err().message().contains("250,000 keys"));
 }

@@ -120,3 +120,43 @@ async fn a_grant_of_calamus_is_a_permission_of_etcd_until_it_is_revoked() {
     );
     secure.end().await;
 }
+
+#[tokio::test]
+async fn users_of_etcd_gain_nothing_through_the_own_api() {
+    let secure = Secure::start(1, &["--etcd"]).await;
+    secure.change(Change::Disable(calamus_proto::v1::DisableAccess {})).await;
+    let cluster = &secure.cluster;
+    let mut auth = AuthClient::new(cluster.nodes()[0].channel());
+    for name in ["root", "app"] {
+        auth.user_add(pb::AuthUserAddRequest {
+            name: name.to_owned(),
+            password: "pw".to_owned(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    }
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() })
+        .await
+        .unwrap();
+    auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    let token =
+        auth.authenticate(AuthenticateRequest { name: "app".to_owned(), password: "pw".to_owned() }).await.unwrap();
+    let mut get =
+        Request::new(calamus_proto::v1::GetRequest { tree: "$etcd".to_owned(), key: "k".into(), ..Default::default() });
+    get.metadata_mut().insert("authorization", format!("Bearer {}", token.get_ref().token).parse().unwrap());
+    let refusal = calamus_proto::v1::kv_client::KvClient::new(cluster.nodes()[0].channel()).get(get).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::PermissionDenied, "{refusal}");
+}
+
+#[tokio::test]
+async fn a_node_with_certificates_changes_no_user_without_tls() {
+    let mut cluster = calamus_harness::Cluster::new(Secure::plan(1, &["--etcd", "--allow-plain"])).unwrap();
+    cluster.certify_node(0).unwrap();
+    cluster.form().await.unwrap();
+    let plain = calamus_harness::lazy_channel(&cluster.addresses()[0], calamus_harness::LIMIT).unwrap();
+    KvClient::new(plain.clone()).put(put_request("k", "v")).await.unwrap();
+    let refusal =
+        AuthClient::new(plain).role_add(pb::AuthRoleAddRequest { name: "root".to_owned() }).await.unwrap_err();
+    assert_eq!(super::reason(&refusal), "tls_required");
+}
