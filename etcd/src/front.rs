@@ -29,10 +29,6 @@ use crate::watch::Hub;
 /// How long a request is tried again, as in etcd.
 const PATIENCE: Duration = Duration::from_secs(7);
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long a client that requires a leader waits for one. An election is shorter.
-const LEADER_PATIENCE: Duration = Duration::from_millis(700);
-/// Its streams end after so many quorum rounds in a row have failed, half a second apart.
-const FAILED_ROUNDS: u32 = 3;
 /// The reads that may run on threads of their own at once.
 const LONG_READS: usize = 16;
 
@@ -46,6 +42,8 @@ pub struct Options {
     pub max_txn_ops: usize,
     /// How often an idle watcher that has asked for it is told the revision.
     pub progress_interval: Duration,
+    /// The node's least election timeout. After three without a quorum, clients that require a leader are told so.
+    pub election_timeout: Duration,
     /// `http` or `https`, for the members' URLs.
     pub scheme: &'static str,
     /// This node's URL for etcd's clients, if it is not the node's own address.
@@ -60,6 +58,7 @@ impl Default for Options {
             max_request_bytes: 1536 << 10,
             max_txn_ops: 128,
             progress_interval: Duration::from_secs(5),
+            election_timeout: Duration::from_secs(1),
             scheme: "http",
             url: None,
             scratch: std::env::temp_dir(),
@@ -82,7 +81,7 @@ struct Shared {
     /// local reads wait for it.
     acknowledged: AtomicU64,
     long_reads: Arc<Semaphore>,
-    /// Kept current only while it has receivers.
+    /// Kept current only while streams listen.
     is_leaderless: watch::Sender<bool>,
 }
 
@@ -288,10 +287,20 @@ impl Etcd {
         if metadata.get("hasleader").is_none_or(|value| value != "true") {
             return Ok(false);
         }
-        let mut leadership = self.0.leadership.clone();
-        let is_known = |now: &Leadership| now.leading().is_some() || now.leader().is_some();
-        let is_known = matches!(timeout(LEADER_PATIENCE, leadership.wait_for(is_known)).await, Ok(Ok(_)));
-        if is_known && !*self.0.is_leaderless.borrow() { Ok(true) } else { Err(Refusal::NO_LEADER.into()) }
+        let is_known = self.0.is_leaderless.receiver_count() > 0 && *self.0.is_leaderless.borrow();
+        if !is_known && self.has_leader().await { Ok(true) } else { Err(Refusal::NO_LEADER.into()) }
+    }
+
+    /// A node that has not been up to date for two election timeouts may only lag. So it asks for a quorum, during a third.
+    async fn has_leader(&self) -> bool {
+        let limit = self.options().election_timeout;
+        let ask = async {
+            while !self.node().reaches_quorum().await {
+                sleep(PAUSE).await;
+            }
+        };
+        Duration::from_micros(self.node().local_point().age_micros) < 2 * limit
+            || timeout(limit, Box::pin(ask)).await.is_ok()
     }
 
     /// Resolves when a stream must end: when the consensus stops, or without a leader if it `requires_leader`.
@@ -306,12 +315,9 @@ impl Etcd {
     }
 
     async fn follow_quorum(&self) {
-        let mut failed = 0;
         loop {
-            sleep(if failed < FAILED_ROUNDS { 25 * PAUSE } else { 5 * PAUSE }).await;
-            let is_needed = failed > 0 || self.0.is_leaderless.receiver_count() > 0;
-            failed = if is_needed && !self.node().reaches_quorum().await { FAILED_ROUNDS.min(failed + 1) } else { 0 };
-            let is_leaderless = failed == FAILED_ROUNDS;
+            sleep(5 * PAUSE).await;
+            let is_leaderless = self.0.is_leaderless.receiver_count() > 0 && !self.has_leader().await;
             self.0.is_leaderless.send_if_modified(|was| std::mem::replace(was, is_leaderless) != is_leaderless);
         }
     }

@@ -1,5 +1,7 @@
 //! `Cluster` and `Maintenance`.
 
+use std::time::Duration;
+
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::cluster_server::Cluster;
@@ -39,6 +41,9 @@ impl Cluster for Etcd {
         self.require(&permit, Privilege::Membership).await?;
         let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
         self.host().change_member(member.name, MemberChange::Remove).await?;
+        if id != self.node().engine().identity().raft_id.0 {
+            self.apply_members(|member| member.raft_id != id).await;
+        }
         let members = self.members()?.into_iter().filter(|member| member.id != id).collect();
         Ok(Response::new(MemberRemoveResponse { header: self.header(0), members }))
     }
@@ -51,7 +56,7 @@ impl Cluster for Etcd {
             return Err(Refusal::NOT_A_LEARNER.into());
         }
         self.host().change_member(member.name, MemberChange::Promote).await?;
-        self.require(&permit, Privilege::Membership).await?;
+        self.apply_members(|member| member.raft_id != id || member.voter).await;
         Ok(Response::new(MemberPromoteResponse { header: self.header(0), members: self.members()? }))
     }
 
@@ -150,6 +155,16 @@ impl Maintenance for Etcd {
 impl Etcd {
     fn member(&self, id: u64) -> Option<v1::Member> {
         self.node().members().into_iter().find(|member| member.raft_id == id)
+    }
+
+    /// Waits a moment until this node has learnt of a committed change, as etcd's members do before they answer.
+    async fn apply_members(&self, holds: impl Fn(&v1::Member) -> bool) {
+        let applied = async {
+            while !self.node().members().iter().all(&holds) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let _ = tokio::time::timeout(self.options().election_timeout, applied).await;
     }
 
     pub(crate) fn members(&self) -> Result<Vec<Member>, Status> {

@@ -13,7 +13,7 @@ use std::convert::Infallible;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use calamus_etcd::http::{Grpc, Http};
 use calamus_etcd::{Etcd, EtcdLayer, Host, MemberChange, Options, Refusal, status_of};
@@ -42,6 +42,8 @@ use crate::services::limits::Limits;
 use crate::services::shortcut::Shortcut;
 
 pub const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
+/// How long a promotion is waited for. After that, the learner is still promoted once it has caught up.
+const PROMOTION_LIMIT: Duration = Duration::from_secs(3);
 
 /// Every node has the layer, so that leases expire and other nodes' clients are served whichever node leads.
 pub fn layers(config: &ServeConfig) -> Layers {
@@ -74,6 +76,7 @@ pub fn add_services(
     options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
     options.max_txn_ops = flags.etcd_txn_ops as usize;
     options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
+    options.election_timeout = config.election_timeout().start;
     options.scheme = if access.allows_plain() { "http" } else { "https" };
     options.scratch.clone_from(&config.dir);
     let bound = socket.and_then(|socket| socket.local_addr().ok());
@@ -172,10 +175,17 @@ impl Host for NodeHost {
             MemberChange::Remove => {
                 self.cluster.remove(tonic::Request::new(RemoveRequest { name, ..Default::default() })).await.map(drop)
             }
-            MemberChange::Promote => match self.cluster.promote(tonic::Request::new(PromoteRequest { name })).await? {
-                progress if progress.get_ref().done => Ok(()),
-                _ => Err(Refusal::LEARNER_BEHIND.into()),
-            },
+            MemberChange::Promote => {
+                let promote = || self.cluster.promote(tonic::Request::new(PromoteRequest { name: name.clone() }));
+                let deadline = Instant::now() + PROMOTION_LIMIT;
+                while !promote().await?.get_ref().done {
+                    if Instant::now() >= deadline {
+                        return Err(Refusal::LEARNER_BEHIND.into());
+                    }
+                    tokio::time::sleep(PROMOTION_LIMIT / 100).await;
+                }
+                Ok(())
+            }
         }
     }
 }

@@ -56,12 +56,12 @@ fn mend_block(mut block: &mut [u8]) -> Option<()> {
         let (&mut first, rest) = block.split_first_mut()?;
         let name = match first {
             // An indexed field, or a short update of the table's size.
-            0x80..0xFF | 0x20..0x3F => {
+            0x80..=0xFE | 0x20..=0x3E => {
                 block = rest;
                 continue;
             }
-            0x41..0x7F => first & 0x3F,
-            0x01..0x0F | 0x11..0x1F => first & 0x0F,
+            0x41..=0x7E => first & 0x3F,
+            0x01..=0x0E | 0x11..=0x1E => first & 0x0F,
             _ => return None,
         };
         let (&mut length, rest) = rest.split_first_mut().filter(|(length, _)| **length & 0x7F != 0x7F)?;
