@@ -1,11 +1,7 @@
 //! Random requests. They look at the model, so that most of them hit keys, revisions and leases that exist.
 //!
-//! Two things are never sent, because etcd contradicts its own rules there:
-//!
-//! - A transaction that puts a key and deletes it by a range without an end, or from a later nested transaction. etcd
-//!   overlooks the collision.
-//! - A negative revision in a range within a transaction. etcd calls it compacted, and Calamus reads the newest, as both
-//!   do outside a transaction.
+//! No transaction puts a key and also deletes it by a range without an end, or from a later nested transaction. etcd
+//! overlooks those collisions, against its own rule.
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -325,10 +321,7 @@ impl Generator {
                 5 if depth < 3 => list.push(Op::RequestTxn(self.txn(store, depth + 1, taken))),
                 // A look at what this transaction has written.
                 6 if !taken.puts.is_empty() => list.push(Op::RequestRange(get(self.pick(&taken.puts)))),
-                _ if self.revisions_in_txn => {
-                    let range = self.range(store);
-                    list.push(Op::RequestRange(RangeRequest { revision: range.revision.max(0), ..range }));
-                }
+                _ if self.revisions_in_txn => list.push(Op::RequestRange(self.range(store))),
                 _ => list.push(Op::RequestRange(self.calm_range(store))),
             }
         }

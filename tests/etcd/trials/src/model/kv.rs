@@ -47,7 +47,7 @@ struct Run<'a> {
 impl Store {
     pub(super) fn execute(&mut self, head: i64, op: &Op) -> Expected {
         let mut run = Run { store: self, head, now: head, ranges: Vec::new() };
-        let faults = validate::request(op).map_or_else(|refusal| vec![refusal], |()| run.faults(op));
+        let faults = validate::request(op).map_or_else(|refusal| vec![refusal], |()| run.faults(op, false));
         if let Some(expected) = refused(faults) {
             return expected;
         }
@@ -63,10 +63,11 @@ impl Store {
 
 impl Run<'_> {
     /// What the data speak against, in the branches that would run.
-    fn faults(&self, op: &Op) -> Vec<Refusal> {
+    fn faults(&self, op: &Op, in_txn: bool) -> Vec<Refusal> {
         match op {
             Op::RequestRange(range) if range.revision > self.head => vec![Refusal::future()],
-            Op::RequestRange(range) if range.revision <= 0 => Vec::new(),
+            // A negative revision means the newest only outside a transaction.
+            Op::RequestRange(range) if range.revision == 0 || (range.revision < 0 && !in_txn) => Vec::new(),
             Op::RequestRange(range) if range.revision < self.store.compacted() => vec![Refusal::compacted()],
             Op::RequestRange(_) | Op::RequestDeleteRange(_) => Vec::new(),
             Op::RequestPut(put) => {
@@ -75,7 +76,7 @@ impl Run<'_> {
                 let no_key = no_key.then(|| Refusal::invalid("key not found"));
                 no_lease.then(Refusal::no_lease).into_iter().chain(no_key).collect()
             }
-            Op::RequestTxn(txn) => self.branch(txn).1.into_iter().flat_map(|op| self.faults(op)).collect(),
+            Op::RequestTxn(txn) => self.branch(txn).1.into_iter().flat_map(|op| self.faults(op, true)).collect(),
         }
     }
 
