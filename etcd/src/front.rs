@@ -16,7 +16,7 @@ use calamus_replication::error::{Outcome, TxnError, reason};
 use calamus_replication::layer::LayerError;
 use calamus_replication::{Leadership, Node};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
@@ -26,7 +26,8 @@ use crate::layer::{Command, EtcdLayer, Reply, Request};
 use crate::store::{Budget, State, View};
 use crate::watch::Hub;
 
-/// How long a request is tried again, as in etcd.
+const READ_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a write is tried again.
 const PATIENCE: Duration = Duration::from_secs(7);
 const PAUSE: Duration = Duration::from_millis(20);
 /// The reads that may run on threads of their own at once.
@@ -179,11 +180,13 @@ impl Etcd {
     /// Opens a snapshot for a client. A serializable one needs no quorum.
     pub(crate) async fn snapshot(&self, is_serializable: bool) -> Result<Snapshot, Status> {
         let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
-        let mut deadline = None;
+        // As soon as etcd gives up, so that a client with a deadline still has time for another node.
+        let limit = Instant::now() + READ_PATIENCE + 2 * self.options().election_timeout;
+        let mut deadline = Some(limit);
         loop {
             let seen = SeenTxn { txn_id: self.0.acknowledged.load(Ordering::Acquire), timeline: 0 };
             let seen = if is_serializable { seen } else { SeenTxn::default() };
-            match self.node().read_at_least(consistency, seen).await {
+            match timeout_at(limit, self.node().read_at_least(consistency, seen)).await.map_err(|_| Refusal::TIMEOUT)? {
                 Ok((txn, _)) => {
                     let snapshot = Snapshot::new(txn).map_err(status_of)?;
                     snapshot.state.check_usable()?;

@@ -22,10 +22,6 @@ impl<T: Trees> View<'_, T> {
             return Ok(RangeResponse { count: self.count(&span, revision)?, ..RangeResponse::default() });
         }
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        if limit < usize::MAX && !span.is_one_key() {
-            // It will probably have to count.
-            self.may_take_long()?;
-        }
         let (target, order) = (request.sort_target(), request.sort_order());
         let is_sorted = target != SortTarget::Key || order == SortOrder::Descend;
         // Without an order and a filter, etcd sorts only the keys that the limit has let through, and one more.
