@@ -183,6 +183,7 @@ mod tests {
                 (_, Some("NAME=HOST:PORT")) => "n=a:1",
                 (_, Some("NAME" | "WHAT")) => "leader",
                 (_, Some("ROLE")) => "voter",
+                (_, Some("LIMIT")) => "1h",
                 _ => "/path",
             };
             let written = if value == "true" { value.to_owned() } else { format!("'{value}'") };

@@ -91,6 +91,8 @@ def pytest(run: Run, file: Path, root: Path, settings: dict[str, str]) -> Iterat
     if not wanted:
         return
     report = run.folder / "report.xml"
+    # Without its plugin, hypothesis prints an error that it could not repeat, and so gets it into the report.
+    command += ["-p", "no:hypothesispytest", "-o", "junit_logging=all"]
     command += ["--timeout=600", "--tb=short", f"--junit-xml={report}", *wanted.values()]
     # After a failure, a thread of the test can keep pytest from exiting.
     with (run.folder / "pytest.log").open("w") as log:
@@ -105,12 +107,9 @@ def pytest(run: Run, file: Path, root: Path, settings: dict[str, str]) -> Iterat
     problems: dict[str, str] = {}
     for case in ElementTree.parse(report).iter("testcase"):
         test = f"{case.attrib['classname'].rpartition('.')[2]}::{case.attrib['name']}"
-        found = (
-            f"{each.text}\n{each.tag} after {case.get('time')} s\n"
-            for each in case
-            if each.tag in ("failure", "error", "skipped")
-        )
-        problems[test] = problems.get(test, "") + "".join(found)
+        problems.setdefault(test, "")
+        if any(each.tag in ("failure", "error", "skipped") for each in case):
+            problems[test] += "".join(f"{each.tag}: {(each.text or '')[-1500:]}\n" for each in case)
     for test in wanted:
         yield test, problems.get(test, "did not run") or None
 
@@ -175,7 +174,7 @@ def judge(suite: str, run: Run) -> Counter[str]:
 
     def note(verdict: str, test: str, detail: str) -> None:
         counts[verdict] += 1
-        print(f"{suite} {test}: {verdict}: {detail.strip()[-2500:]}".replace("\n", "\n    "), flush=True)
+        print(f"{suite} {test}: {verdict}: {detail.strip()[-5000:]}".replace("\n", "\n    "), flush=True)
 
     try:
         for test, problem in SUITES[suite](run):
