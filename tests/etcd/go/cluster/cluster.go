@@ -24,6 +24,7 @@ import (
 	"go.etcd.io/etcd/etcdserver/api/v3lock/v3lockpb"
 	pb "go.etcd.io/etcd/etcdserver/etcdserverpb"
 	"go.etcd.io/etcd/pkg/transport"
+	"google.golang.org/grpc"
 )
 
 const (
@@ -253,6 +254,9 @@ func WaitClientV3(t testing.TB, kv clientv3.KV) {
 		return err
 	}))
 }
+
+// waitForReady is for an edit that `run` makes.
+var waitForReady = grpc.WaitForReady(true)
 
 // grpcAPI is the services without the client's retries.
 type grpcAPI struct {
