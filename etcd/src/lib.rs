@@ -4,7 +4,7 @@
 //! to the layer, and answers reads and watches from its own copy of the trees. The [`Host`] supplies what is not about
 //! keys: who may do what, and changes of the membership. It also serves `Auth`, because the users are its own.
 //!
-//! A module depends only on the modules listed after it.
+//! A module depends only on the modules listed after it, except that [`Etcd`] holds the hub of `watch`.
 //!
 //! | module | role |
 //! | --- | --- |
