@@ -285,7 +285,7 @@ impl Etcd {
         permit.check(|rights| rights.has(privilege)).map(drop)
     }
 
-    /// Refuses a call that requires a leader while there is none. Returns whether it requires one.
+    /// Returns whether the call has the metadata `hasleader`. Refuses such a call if the cluster has no leader.
     pub(crate) async fn check_leader(&self, metadata: &MetadataMap) -> Result<bool, Status> {
         if metadata.get("hasleader").is_none_or(|value| value != "true") {
             return Ok(false);

@@ -107,7 +107,7 @@ impl Leadership {
 
 impl Observer {
     /// Returns the current leader at the first call, and then waits until the leader or its value differs. `None` means
-    /// that nobody leads. States that pass quickly may be skipped. Cancel safe.
+    /// that there is no leader. States that pass quickly may be skipped. Cancel safe.
     ///
     /// # Errors
     /// As [`Election::leader`]. The next call continues.

@@ -27,7 +27,7 @@ pub const TREE: &str = "$previous";
 pub(crate) enum Keepers {
     #[default]
     Unread,
-    Nobody,
+    NoTrees,
     Known(HashMap<String, bool>),
     Changing,
 }
@@ -96,11 +96,11 @@ impl Keepers {
 
     fn keeps(&mut self, batch: &Batch, tree: &str) -> Result<bool, BatchError> {
         if matches!(self, Self::Unread) {
-            *self = if batch.tree_exists(TREE)? { Self::Known(HashMap::new()) } else { Self::Nobody };
+            *self = if batch.tree_exists(TREE)? { Self::Known(HashMap::new()) } else { Self::NoTrees };
         }
         let read = || batch.get(TREE, &setting_key(tree)).map(|found| found.is_some());
         match self {
-            Self::Nobody => Ok(false),
+            Self::NoTrees => Ok(false),
             Self::Known(known) => match known.get(tree) {
                 Some(keeps) => Ok(*keeps),
                 None => read().inspect(|keeps| _ = known.insert(tree.to_owned(), *keeps)),

@@ -37,7 +37,7 @@ async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Resul
         for owned in used {
             match check_owner(node, caller, owned).await {
                 // The leader decides: the lease may be in the branch that does not run, or the session may hold the
-                // answer already. Ids are random, so nobody gets this one meanwhile.
+                // answer already. Ids are random, so no other user gets this id meanwhile.
                 Err(error) if error.reason == reason::NO_SUCH_LEASE => {}
                 checked => checked?,
             }

@@ -20,7 +20,7 @@ fn holder(node: &Node, ttl: &str, script: &str, log: &Path) -> (Process, [u32; 2
     (process, ids)
 }
 
-/// An orphan stays a zombie where nobody reaps it.
+/// A zombie counts as gone, because some systems never reap an orphaned process.
 fn wait_until_gone(id: u32) {
     let is_gone = || std::fs::read_to_string(format!("/proc/{id}/stat")).ok().is_none_or(|stat| stat.contains(") Z "));
     wait_for("the end of a command", || is_gone().then_some(()));

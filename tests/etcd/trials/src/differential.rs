@@ -213,7 +213,7 @@ impl Trial {
         match generator.rng.random_range(0..20) {
             0..3 => request.watch_id = fresh,
             3 => (request.watch_id, request.start_revision) = (fresh, -1),
-            // Nobody answers the cancellation of an unknown id.
+            // Neither server answers the cancellation of an unknown id.
             4 => self.sides.iter().for_each(|side| side.stream.cancel(fresh)),
             // An id that the server would pick soon, given twice. After a cancellation it is free again.
             5 => {

@@ -150,7 +150,7 @@ impl Ledger {
         if response.canceled {
             let compacted = response.compact_revision;
             if compacted == 0 {
-                ensure!(watcher.cancelling && response.cancel_reason.is_empty(), "nobody cancelled the watcher");
+                ensure!(watcher.cancelling && response.cancel_reason.is_empty(), "the watcher ended without a request");
             } else {
                 ensure!(
                     store.was_compacted_at(compacted) && compacted >= watcher.known_compacted,
@@ -176,7 +176,7 @@ impl Ledger {
     }
 
     fn created(&mut self, judge: &mut Judge, response: &WatchResponse) -> anyhow::Result<()> {
-        let mut watcher = self.pending.pop_front().context("nobody asked for a watcher")?;
+        let mut watcher = self.pending.pop_front().context("a watcher was created without a request")?;
         let (at, given) = (revision_of(response.header), watcher.request.watch_id);
         ensure!(at >= watcher.known_revision, "the revision went back from {}", watcher.known_revision);
         let Span { key, end } = &watcher.span;
