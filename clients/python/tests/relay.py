@@ -39,8 +39,9 @@ def refuse(detail: ErrorDetail | bytes) -> Step:
 
 class Relay(grpc.GenericRpcHandler):
     def __init__(self, node: str) -> None:
-        # What happens to the next transactions, and to the next watches. Later ones pass unchanged.
+        # What happens to the next transactions, statuses and watches. Later ones pass unchanged.
         self.txns: list[Step] = []
+        self.statuses: list[Step] = []
         self.watches: list[Edit] = []
         self.calls: list[str] = []
         self._node: Any = grpc.insecure_channel(node, LIMITS)
@@ -65,7 +66,8 @@ class Relay(grpc.GenericRpcHandler):
                 return answer
 
             try:
-                answer = self.txns.pop(0)(forward) if name == "Txn" and self.txns else forward()
+                steps = {"Txn": self.txns, "Status": self.statuses}.get(name)
+                answer = steps.pop(0)(forward) if steps else forward()
             except Refusal as refusal:
                 if refusal.detail is not None:
                     context.set_trailing_metadata((("calamus-error-bin", refusal.detail),))

@@ -70,3 +70,5 @@ def test_a_scan_that_breaks_off_does_not_look_complete(cluster: Cluster, db: Cli
         scan = reader.scan(tree)
         with cluster.without(leader), pytest.raises(ReadError, match="the scan broke off"):
             list(scan)
+        with pytest.raises(ReadError, match="the scan broke off"):
+            next(scan)

@@ -3,12 +3,14 @@
 import copy
 import time
 from collections.abc import Callable
+from contextlib import closing
 
 import grpc
 import pytest
 from relay import Refusal, Relay, Step, lose_answer, lose_request, refuse
 
 from calamus_client import Client, NotCommitted, OutcomeUnknown, guard, op
+from calamus_client._nodes import GRACE_SECONDS, Nodes
 from calamus_client.v1.kv_pb2 import ErrorDetail
 
 BUSY = refuse(ErrorDetail(reason="overloaded", retryable=True))
@@ -114,6 +116,24 @@ def test_resolve_settles_an_unknown_outcome(
             session.txn(op.add(tree, "n", 1))
         assert (session.resolve() is not None) == ran
         assert session.txn(op.add(tree, "n", 1)).results[0].add.value == ran + 1
+
+
+def test_resolve_works_after_the_block(relay: Relay, relayed: Client, tree: str, too_late: Step) -> None:
+    relay.txns = [lose_answer, too_late]
+    with pytest.raises(OutcomeUnknown), relayed.session() as session:
+        session.txn(op.add(tree, "n", 1))
+    assert session.resolve() is not None
+    session.close()
+
+
+def test_a_search_waits_for_a_distant_node_if_the_near_one_has_failed(relay: Relay, other_relay: Relay) -> None:
+    def from_afar(forward: Callable[[], bytes]) -> bytes:
+        time.sleep(2 * GRACE_SECONDS)
+        return forward()
+
+    other_relay.statuses = [from_afar]
+    with closing(Nodes([relay.address, other_relay.address], None, None)) as nodes:
+        assert nodes.pick([relay.address], time.monotonic() + 60) == other_relay.address
 
 
 def test_a_session_that_the_cluster_has_dropped_runs_nothing(db: Client, tree: str) -> None:

@@ -1,6 +1,7 @@
 """TLS, certificates and passwords."""
 
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,6 +36,13 @@ def test_a_password_gives_the_users_rights_through_a_failover(secure: Cluster) -
         with db.watch("greetings") as watch, db.session() as session, secure.without(leader):
             session.txn(op.put("greetings", "hello", "world"))
             assert next(watch).changes[-1].value == b"world"
+
+
+def test_an_address_that_hangs_leaves_time_to_sign_in_elsewhere(secure: Cluster) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoints = f"127.0.0.1:{silent.getsockname()[1]},{secure.endpoints}"
+        with Client(endpoints, certs=secure.certs, user="ann", password=password(secure), timeout=3) as db:
+            assert db.put("greetings", "k", "v").position
 
 
 def test_a_rejected_token_is_replaced(secure: Cluster) -> None:

@@ -30,6 +30,7 @@ class Scan:
     def __init__(self, stream: Stream[kv.ScanResponse], first: kv.ScanResponse, timeout: float) -> None:
         self.position = Position(first.read_point.txn_id, first.read_point.timeline)
         self._stream, self._entries = stream, _entries(stream, first, timeout)
+        self._broken: ReadError | None = None
 
     def close(self) -> None:
         """Frees the node's snapshot before the end of the range. Dropping the scan does so too."""
@@ -40,7 +41,14 @@ class Scan:
         return self
 
     def __next__(self) -> kv.Entry:
-        return next(self._entries)
+        # A generator that has failed would report its end.
+        if self._broken:
+            raise self._broken
+        try:
+            return next(self._entries)
+        except ReadError as error:
+            self._broken = error
+            raise
 
 
 class Client:

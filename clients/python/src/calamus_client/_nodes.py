@@ -136,7 +136,7 @@ class Nodes:
     def _search(self, avoid: Collection[str], end: float) -> str:
         is_first = not self._cluster_id
         found: dict[str, NodeStatus] = {}
-        for node, status in self._probe(end):
+        for node, status in self._probe(avoid, end):
             found[node] = status
             if status.role == ROLE_LEADER and node not in avoid and not is_first:
                 break
@@ -158,12 +158,12 @@ class Nodes:
             self._members = [member.address for member in call.result().members if member.address] or self._members
         learned.set()
 
-    def _probe(self, end: float) -> Iterator[tuple[str, NodeStatus]]:
+    def _probe(self, avoid: Collection[str], end: float) -> Iterator[tuple[str, NodeStatus]]:
         """Asks all known nodes at once, and the leaders that they name. Yields at least one answer."""
         done: queue.SimpleQueue[str] = queue.SimpleQueue()
         calls: dict[str, grpc.Future[StatusResponse]] = {}
         failures: list[Failure] = []
-        answers = 0
+        answers, patience = 0, None
 
         def ask(node: str) -> None:
             if node and node not in calls:
@@ -174,7 +174,7 @@ class Nodes:
             ask(node)
         while answers + len(failures) < len(calls):
             try:
-                node = done.get(timeout=GRACE_SECONDS if answers else None)
+                node = done.get(timeout=patience)
                 with self._attempt(node):
                     status = calls[node].result().node
             except queue.Empty:
@@ -183,6 +183,11 @@ class Nodes:
                 failures.append(failure)
             else:
                 answers += 1
+                if node not in avoid:
+                    patience = GRACE_SECONDS
+                elif patience is None:
+                    # The others may be farther away. Time is kept for the call, in case they hang.
+                    patience = max(min(PROBE_SECONDS, left(end)) / 3, GRACE_SECONDS)
                 yield node, status
                 ask(status.leader_address)
         if not answers:
@@ -205,12 +210,14 @@ class Nodes:
 
     def _sign_in(self, account: SignInRequest, metadata: tuple[tuple[str, str], ...], end: float) -> str:
         failures = []
-        for node in sorted(self.addresses(), key=lambda node: node != self._choice[0]):
-            began = time.monotonic()
+        nodes = sorted(self.addresses(), key=lambda node: node != self._choice[0])
+        for node in nodes:
+            # A node that hangs must leave time for the others.
+            began, share = time.monotonic(), left(end) / min(len(nodes) - len(failures), 2)
             try:
                 with self._attempt(node) as channel:
                     call = _unary(channel, "Auth/SignIn", SignInResponse)
-                    answer = call(account, timeout=min(PROBE_SECONDS, left(end)), metadata=metadata)
+                    answer = call(account, timeout=min(PROBE_SECONDS, share), metadata=metadata)
             except Failure as failure:
                 failures.append(failure)
                 if failure.reason == "bad_credentials":

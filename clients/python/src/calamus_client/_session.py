@@ -65,6 +65,9 @@ class Session:
         return self
 
     def __exit__(self, *_: object) -> None:
+        # `resolve` needs the session. It expires by itself.
+        if self._unanswered:
+            return
         # An error here must not be mistaken for the outcome of a transaction.
         with suppress(CalamusError):
             self.close()
