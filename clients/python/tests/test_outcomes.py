@@ -126,7 +126,11 @@ def test_resolve_works_after_the_block(relay: Relay, relayed: Client, tree: str,
     session.close()
 
 
-def test_a_search_waits_for_a_distant_node_if_the_near_one_has_failed(relay: Relay, other_relay: Relay) -> None:
+def test_a_search_waits_for_a_distant_node_if_the_near_one_has_failed(
+    relay: Relay, other_relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("calamus_client._nodes.PROBE_SECONDS", 60)
+
     def from_afar(forward: Callable[[], bytes]) -> bytes:
         time.sleep(2 * GRACE_SECONDS)
         return forward()

@@ -38,10 +38,11 @@ def test_a_password_gives_the_users_rights_through_a_failover(secure: Cluster) -
             assert next(watch).changes[-1].value == b"world"
 
 
-def test_an_address_that_hangs_leaves_time_to_sign_in_elsewhere(secure: Cluster) -> None:
+def test_a_hung_address_leaves_time_to_sign_in_elsewhere(secure: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("calamus_client._nodes.PROBE_SECONDS", 9)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoints = f"127.0.0.1:{silent.getsockname()[1]},{secure.endpoints}"
-        with Client(endpoints, certs=secure.certs, user="ann", password=password(secure), timeout=3) as db:
+        with Client(endpoints, certs=secure.certs, user="ann", password=password(secure), timeout=9) as db:
             assert db.put("greetings", "k", "v").position
 
 

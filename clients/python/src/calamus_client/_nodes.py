@@ -209,15 +209,27 @@ class Nodes:
         return (*metadata, ("authorization", f"Bearer {token}"))
 
     def _sign_in(self, account: SignInRequest, metadata: tuple[tuple[str, str], ...], end: float) -> str:
-        failures = []
-        nodes = sorted(self.addresses(), key=lambda node: node != self._choice[0])
-        for node in nodes:
-            # A node that hangs must leave time for the others.
-            began, share = time.monotonic(), left(end) / min(len(nodes) - len(failures), 2)
+        """Asks one node after the other. One that is slow may still answer while the next is asked."""
+        done: queue.SimpleQueue[str] = queue.SimpleQueue()
+        calls: dict[str, grpc.Future[SignInResponse]] = {}
+        failures: list[Failure] = []
+        began, unasked = time.monotonic(), sorted(self.addresses(), key=lambda node: node != self._choice[0])
+
+        def ask(node: str) -> None:
+            with self._attempt(node) as channel:
+                call = _unary(channel, "Auth/SignIn", SignInResponse)
+                calls[node] = call.future(account, min(PROBE_SECONDS, left(end)), metadata)
+            calls[node].add_done_callback(lambda _: done.put(node))
+
+        while unasked or len(failures) < len(calls):
+            if unasked:
+                ask(unasked.pop(0))
             try:
-                with self._attempt(node) as channel:
-                    call = _unary(channel, "Auth/SignIn", SignInResponse)
-                    answer = call(account, timeout=min(PROBE_SECONDS, share), metadata=metadata)
+                node = done.get(timeout=min(PROBE_SECONDS, left(end) / 3) if unasked else None)
+                with self._attempt(node):
+                    answer = calls[node].result()
+            except queue.Empty:
+                continue
             except Failure as failure:
                 failures.append(failure)
                 if failure.reason == "bad_credentials":
