@@ -33,6 +33,7 @@ const SECRETS: [&str; 3] = [".calamus.v1.SignInRequest", ".calamus.v1.SignInResp
 /// body, so that older implementations of the service still compile. No other call may have the same request type, and a
 /// streamed response must be named `<Call>Response`.
 const ADDED_CALLS: &[(&str, &str, &str)] = &[
+    ("calamus.raft.v1.rs", "Ask", "tonic::Streaming<super::AskRequest>"),
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
     ("calamus.v1.rs", "DescribeTrees", "super::DescribeTreesRequest"),
     ("calamus.v1.rs", "TxnStream", "tonic::Streaming<super::TxnStreamRequest>"),

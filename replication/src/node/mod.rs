@@ -9,6 +9,7 @@
 //! 3. The merger stops, then the consensus. Waiting clients get *unknown* or *not committed*.
 //! 4. The engine writes a final checkpoint and closes. Nothing is appended after that checkpoint.
 
+mod ask;
 pub mod forward;
 mod layers;
 pub mod measures;

@@ -32,10 +32,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::ask;
 use crate::cluster::membership::removal;
 use crate::cluster::seeding::{self, install};
 use crate::cluster::{discovery, failover, repair};
 use crate::consensus::ReadIndexError;
+use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
 use crate::raft::space::number_of;
@@ -75,12 +77,16 @@ fn vote_response(response: VoteResponse<TypeConfig>) -> Response<wire::VoteRespo
 
 impl RaftService {
     /// Checks the envelope and returns the sender.
-    fn check(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
+    pub(super) fn check(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
         types::check_envelope(envelope, self.core.peers.cluster(), self.core.peers.this())
     }
 
     /// Rejects a message whose sender is a member other than the one that the certificate names.
-    fn check_name(&self, name: Option<&CertifiedName>, envelope: Option<&wire::Envelope>) -> Result<(), Status> {
+    pub(super) fn check_name(
+        &self,
+        name: Option<&CertifiedName>,
+        envelope: Option<&wire::Envelope>,
+    ) -> Result<(), Status> {
         let Some((CertifiedName(name), envelope)) = name.zip(envelope) else { return Ok(()) };
         let Some(other) = self.core.peers.name_other_than(RaftId(envelope.from), name) else { return Ok(()) };
         Err(Status::permission_denied(format!(
@@ -147,7 +153,7 @@ impl RaftService {
         }
     }
 
-    fn stream_response(&self, result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
+    pub(super) fn stream_response(&self, result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
         self.append_response(match result {
             Ok(matching) => append_response::Result::Matching(wire::Matching {
                 log_id: matching.as_ref().map(types::log_id_to_wire),
@@ -211,6 +217,50 @@ impl RaftService {
             space.reserve_bytes,
             space.needed_bytes
         )))
+    }
+
+    pub(super) async fn answer_heartbeat(&self, message: wire::AppendRequest) -> Result<wire::AppendResponse, Status> {
+        let request = self.append_request(message, &mut ChainCheck::new(self.engine.clone()))?;
+        let is_blank = |entry: &Entry| entry.frame.as_ref().is_some_and(|frame| frame.kind() == FrameKind::Blank);
+        // Anything large, or subject to the space check, must use the append stream.
+        if request.entries.len() > 1 || !request.entries.iter().all(is_blank) {
+            return Err(Status::invalid_argument("a heartbeat may carry at most one entry, which must be blank"));
+        }
+        let (previous, committed) = (request.prev_log_id, request.leader_commit);
+        let last = request.entries.last().map_or(previous, |entry| Some(entry.log_id));
+        let now = tokio::time::Instant::now();
+        let response = self.core.raft.append_entries(request).await.map_err(fatal)?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            let applied = *self.core.applied.borrow();
+            self.core.freshness.record(committed.as_ref().map(types::to_log_id), applied, now);
+        }
+        let result = match response {
+            AppendEntriesResponse::Success => Ok(last),
+            AppendEntriesResponse::PartialSuccess(matching) => Ok(matching),
+            AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
+            AppendEntriesResponse::Conflict => {
+                let previous = previous.ok_or_else(|| Status::internal("a conflict before the first entry"))?;
+                Err(StreamAppendError::Conflict(previous))
+            }
+        };
+        Ok(self.stream_response(result))
+    }
+
+    pub(super) async fn answer_read_index(
+        &self,
+        envelope: Option<&wire::Envelope>,
+        vote: Option<wire::Vote>,
+    ) -> Result<wire::ReadIndexResponse, Status> {
+        let from = self.check(envelope)?;
+        removal::check_member(&self.core, from)?;
+        let vote = vote.map(|vote| types::vote_from_wire(Some(vote))).transpose()?;
+        let witness = vote.map(|vote| Witness { id: from, vote });
+        let read = self.core.read_index_with(None, witness).await.map_err(|error| match error {
+            ReadIndexError::NotLeading { .. } => Status::failed_precondition("this node does not lead"),
+            other => Status::unavailable(other.to_string()),
+        })?;
+        self.core.commit_notes.wanted(from);
+        Ok(wire::ReadIndexResponse { read_log_id: Some(types::plain_log_id_to_wire(read)) })
     }
 
     /// Checks each request and passes it to the core. The first invalid request ends the stream.
@@ -282,31 +332,7 @@ impl wire::raft_server::Raft for RaftService {
 
     async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
         self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
-        let message = request.into_inner();
-        let request = self.append_request(message, &mut ChainCheck::new(self.engine.clone()))?;
-        let is_blank = |entry: &Entry| entry.frame.as_ref().is_some_and(|frame| frame.kind() == FrameKind::Blank);
-        // Anything large, or subject to the space check, must use the append stream.
-        if request.entries.len() > 1 || !request.entries.iter().all(is_blank) {
-            return Err(Status::invalid_argument("a heartbeat may carry at most one entry, which must be blank"));
-        }
-        let (previous, committed) = (request.prev_log_id, request.leader_commit);
-        let last = request.entries.last().map_or(previous, |entry| Some(entry.log_id));
-        let now = tokio::time::Instant::now();
-        let response = self.core.raft.append_entries(request).await.map_err(fatal)?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            let applied = *self.core.applied.borrow();
-            self.core.freshness.record(committed.as_ref().map(types::to_log_id), applied, now);
-        }
-        let result = match response {
-            AppendEntriesResponse::Success => Ok(last),
-            AppendEntriesResponse::PartialSuccess(matching) => Ok(matching),
-            AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
-            AppendEntriesResponse::Conflict => {
-                let previous = previous.ok_or_else(|| Status::internal("a conflict before the first entry"))?;
-                Err(StreamAppendError::Conflict(previous))
-            }
-        };
-        Ok(Response::new(self.stream_response(result)))
+        self.answer_heartbeat(request.into_inner()).await.map(Response::new)
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
@@ -378,14 +404,11 @@ impl wire::raft_server::Raft for RaftService {
 
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> RpcResult<wire::ReadIndexResponse> {
         self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
-        let from = self.check(request.get_ref().envelope.as_ref())?;
-        removal::check_member(&self.core, from)?;
-        let read = self.core.leader_read_index(None).await.map_err(|error| match error {
-            ReadIndexError::NotLeading { .. } => Status::failed_precondition("this node does not lead"),
-            other => Status::unavailable(other.to_string()),
-        })?;
-        self.core.commit_notes.wanted(from);
-        Ok(Response::new(wire::ReadIndexResponse { read_log_id: Some(types::plain_log_id_to_wire(read)) }))
+        self.answer_read_index(request.get_ref().envelope.as_ref(), None).await.map(Response::new)
+    }
+
+    async fn ask(&self, request: Request<Streaming<wire::AskRequest>>) -> RpcResult<ResponseStream<wire::AskResponse>> {
+        Ok(Response::new(ask::answers(self.clone(), request)))
     }
 
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<TxnResponse> {

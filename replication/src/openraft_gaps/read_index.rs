@@ -9,7 +9,7 @@
 //!
 //! # Correctness
 //!
-//! A round counts only responses to probes that were sent after it began. Each probe is one call on the control lane.
+//! A round counts only responses to probes that were sent after it began. Each probe is one question on the control lane.
 //! For a round that the leader of vote *v* begins at time *t*:
 //! - A follower that accepts the probe has granted no vote above *v* before *t*. A quorum accepts it, so no later
 //!   leader was elected before *t*. Every commit before *t* therefore came from a leader up to *v*.
@@ -22,6 +22,11 @@
 //!
 //! A round first probes only the peers that decided the previous one, and the others after [`WIDEN_AFTER`]. This halves
 //! the probes. It changes who is asked, not which responses count.
+//!
+//! A follower that asks for a read index names its vote, which it looked up after its read began. If that is *v*, the
+//! follower has proved what a probe would, for this read alone. Among three voters, no round is then needed ([`Witness`]).
+//! One still runs in each heartbeat interval, because health checks take a read index for a sign that the leader reaches
+//! a quorum, and a witness shows only the other direction.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -61,6 +66,7 @@ struct RoundState {
     begun: u64,
     /// The voters that the last confirmed round did not need.
     spare: Vec<u64>,
+    confirmed_at: Option<Instant>,
     nodes: HashMap<u64, PeerProbes>,
 }
 
@@ -84,6 +90,24 @@ pub(crate) struct Rounds<P> {
 /// A later vote is known: this node does not lead any more.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Deposed;
+
+/// A follower, and the vote that it had after its read began.
+#[derive(Clone, Copy)]
+pub(crate) struct Witness {
+    pub id: RaftId,
+    pub vote: RaftVote,
+}
+
+impl Witness {
+    /// Whether it and the leader of `vote` are a quorum for that vote.
+    pub(crate) fn completes_quorum(&self, vote: RaftVote, voter_sets: &[BTreeSet<u64>]) -> bool {
+        self.vote == vote && is_quorum(voter_sets, |id| id == self.id.0 || id == vote.leader_id.voted_for)
+    }
+}
+
+fn is_quorum(voter_sets: &[BTreeSet<u64>], accepts: impl Fn(u64) -> bool) -> bool {
+    voter_sets.iter().all(|voters| voters.iter().filter(|id| accepts(**id)).count() > voters.len() / 2)
+}
 
 impl<P: Probe> Rounds<P> {
     pub(crate) fn new(this: u64, peers: Arc<P>, answer_limit: Duration) -> Self {
@@ -110,6 +134,10 @@ impl<P: Probe> Rounds<P> {
         }
         self.probe(others().filter(|id| spare.contains(id)), round, deadline);
         self.decision(round, voter_sets).await
+    }
+
+    pub(crate) fn confirmed_within(&self, time: Duration) -> bool {
+        self.state.lock().confirmed_at.is_some_and(|at| at.elapsed() < time)
     }
 
     fn probe(self: &Arc<Self>, peers: impl Iterator<Item = u64>, round: Round, deadline: Instant) {
@@ -149,11 +177,11 @@ impl<P: Probe> Rounds<P> {
             let accepted = state.nodes.get(id).and_then(|asked| asked.accepted);
             *id == self.this || accepted.is_some_and(|(of, newest)| of == vote && newest >= number)
         };
-        let quorum = |voters: &BTreeSet<u64>| voters.iter().filter(|id| accepts(id)).count() > voters.len() / 2;
-        if !voter_sets.iter().all(quorum) {
+        if !is_quorum(voter_sets, |id| accepts(&id)) {
             return None;
         }
         state.spare = voter_sets.iter().flatten().copied().filter(|id| !accepts(id)).collect();
+        state.confirmed_at = Some(Instant::now());
         Some(Ok(()))
     }
 
@@ -202,6 +230,23 @@ mod tests {
         async fn accepts_leader(&self, id: RaftId, _: RaftVote) -> Option<bool> {
             Some(self.0.subscribe().wait_for(|responding| *responding == id.0).await.is_ok())
         }
+    }
+
+    #[test]
+    fn a_witness_counts_only_as_one_voter_of_the_same_vote() {
+        let leader = RaftVote::new_committed(5, 1);
+        let completes = |id, vote, sets: &[&[u64]]| {
+            let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+            Witness { id: RaftId(id), vote }.completes_quorum(leader, &sets)
+        };
+        assert!(completes(2, leader, &[&[1, 2, 3]]) && completes(2, leader, &[&[1, 2, 3], &[1, 2, 4]]));
+        for other in [RaftVote::new_committed(4, 1), RaftVote::new_committed(6, 3), RaftVote::new(6, 2)] {
+            assert!(!completes(2, other, &[&[1, 2, 3]]), "{other}");
+        }
+        for sets in [&[&[1, 3, 4][..]][..], &[&[2, 3, 4]], &[&[1, 2, 3, 4]], &[&[1, 2, 3], &[1, 3, 4]]] {
+            assert!(!completes(2, leader, sets), "{sets:?}");
+        }
+        assert!(!completes(1, leader, &[&[1, 2, 3]]));
     }
 
     #[tokio::test]

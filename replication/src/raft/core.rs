@@ -13,7 +13,6 @@ use std::time::Duration;
 use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
 use calamus_engine::journal::Payload;
 use calamus_engine::replica::{Engine, SpaceLevel};
-use calamus_proto::raft::v1 as wire;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -29,13 +28,13 @@ use tonic::Code;
 use super::client::Network;
 use super::freshness::Freshness;
 use super::log_store::{LogStore, SwitchGate};
-use super::peers::{Lane, Peers};
+use super::peers::Peers;
 use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason};
 use super::vote_saves::VoteSaves;
 use crate::consensus::{Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError};
 use crate::openraft_gaps::commit_notes::CommitNotes;
-use crate::openraft_gaps::read_index::{Deposed, Rounds};
+use crate::openraft_gaps::read_index::{Deposed, Rounds, Witness};
 use crate::options::{NodeConfig, openraft_config};
 use crate::types::{
     self, ApplyOutcome, CommittedLeaderId, Membership, Proposal, RaftVote, Responder, StoredMembership, TypeConfig,
@@ -60,6 +59,7 @@ impl Deref for Core {
 pub struct CoreState {
     /// This node's raft id.
     id: u64,
+    engine: Engine,
     /// This node's advertised address. The membership may still have an older one.
     pub(crate) own_address: Arc<str>,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
@@ -149,6 +149,7 @@ impl Core {
             .map_err(|error| error.to_string())?;
         Ok(Self(Arc::new(CoreState {
             id: identity.raft_id.0,
+            engine: engine.clone(),
             own_address: identity.advertise.into(),
             raft,
             applied,
@@ -316,12 +317,26 @@ impl Core {
     /// Runs a new quorum round as the leader of `term` and returns the read index; see [`crate::openraft_gaps::read_index`]. Times out
     /// after the maximum election timeout.
     pub(crate) async fn leader_read_index(&self, term: Option<Term>) -> Result<LogId, ReadIndexError> {
+        self.read_index_with(term, None).await
+    }
+
+    /// Like [`Self::leader_read_index`], for a follower's read. The round is skipped if `witness` completes a quorum.
+    pub(crate) async fn read_index_with(
+        &self,
+        term: Option<Term>,
+        witness: Option<Witness>,
+    ) -> Result<LogId, ReadIndexError> {
         let limit = self.config.election_timeout.end;
-        let round = self.round(term, Instant::now() + limit);
+        let round = self.round(term, witness, Instant::now() + limit);
         tokio::time::timeout(limit, round).await.map_err(|_| ReadIndexError::Timeout { waited: limit })?
     }
 
-    async fn round(&self, term: Option<Term>, deadline: Instant) -> Result<LogId, ReadIndexError> {
+    async fn round(
+        &self,
+        term: Option<Term>,
+        witness: Option<Witness>,
+        deadline: Instant,
+    ) -> Result<LogId, ReadIndexError> {
         let not_leading = || ReadIndexError::NotLeading { leader: None };
         let this = self.id;
         let leading = self.raft.with_raft_state(move |state| LeaderState::of(state, this)).await;
@@ -330,7 +345,9 @@ impl Core {
         if term.is_some_and(|term| term.0 != vote.leader_id.term) {
             return Err(not_leading());
         }
-        if !self.config.fail_points().is_set("read_index_without_quorum") {
+        let is_confirmed = witness.is_some_and(|witness| witness.completes_quorum(vote, &voter_sets))
+            && self.rounds.confirmed_within(self.config.heartbeat_interval);
+        if !is_confirmed && !self.config.fail_points().is_set("read_index_without_quorum") {
             self.rounds.confirm(vote, &voter_sets, deadline).await.map_err(|Deposed| not_leading())?;
         }
         Ok(point.expect("a leader has at least its own first entry"))
@@ -457,11 +474,11 @@ impl Core {
     async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
         let (to, limit) = (leader.raft_id, self.config.election_timeout.end);
         let unreachable = |why: &str| ReadIndexError::Unreachable { leader: leader.clone(), why: why.to_owned() };
-        let mut client = self.peers.client(to, Lane::Control).map_err(|error| unreachable(&error.to_string()))?;
-        let request = wire::ReadIndexRequest { envelope: self.peers.envelope(to) };
-        match tokio::time::timeout(limit, client.read_index(request)).await {
+        let questions = self.peers.questions(to).map_err(|error| unreachable(&error.to_string()))?;
+        let vote = self.engine.vote().map(|vote| types::vote_to_wire(&types::to_raft_vote(vote)));
+        match tokio::time::timeout(limit, questions.read_index(self.peers.envelope(to), vote)).await {
             Ok(Ok(response)) => {
-                let read = response.into_inner().read_log_id.map(types::plain_log_id_from_wire);
+                let read = response.read_log_id.map(types::plain_log_id_from_wire);
                 read.ok_or_else(|| unreachable("its response has no log id"))
             }
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => {

@@ -7,6 +7,7 @@
 //! | `state_machine` | the engine's pages as openraft's state machine |
 //! | [`client`], `search`, `snapshot` | requests to peers: appends and votes, log matching, seeding instructions |
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
+//! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
 //! | `freshness`, `vote_saves` | timing: the staleness of this node, and the latency of saving a vote |
 //!
@@ -29,6 +30,7 @@ pub(crate) mod freshness;
 pub(crate) mod log_store;
 pub mod peers;
 pub(crate) mod promises;
+pub(crate) mod questions;
 pub(crate) mod search;
 pub(crate) mod snapshot;
 pub(crate) mod space;

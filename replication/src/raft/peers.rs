@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::addresses::AddressBook;
 use super::promises::Promises;
+use super::questions::Questions;
 use super::snapshot::PeerPositions;
 use super::space::{Spaces, level_of};
 use crate::openraft_gaps::log_search::{AckSkew, VoterLogEnds};
@@ -63,6 +64,7 @@ pub enum PeerError {
 struct Connection {
     address: String,
     channel: Channel,
+    questions: Arc<Questions>,
 }
 
 /// The connections to the peers, and the state that this node tracks about them.
@@ -192,17 +194,26 @@ impl Peers {
     /// # Errors
     /// When there is no usable address.
     pub fn client(&self, id: RaftId, lane: Lane) -> Result<RaftClient<Channel>, PeerError> {
+        self.with_connection(id, lane, |connection| client_on(connection.channel.clone()))
+    }
+
+    /// The way to ask `id` for a probe or a read index.
+    pub(crate) fn questions(&self, id: RaftId) -> Result<Arc<Questions>, PeerError> {
+        self.with_connection(id, Lane::Control, |connection| Arc::clone(&connection.questions))
+    }
+
+    fn with_connection<T>(&self, id: RaftId, lane: Lane, take: fn(&Connection) -> T) -> Result<T, PeerError> {
         let address = self.way_to(id).ok_or(PeerError::Unknown(id))?;
         let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(&(id, lane))
             && connection.address == address
         {
-            return Ok(client_on(connection.channel.clone()));
+            return Ok(take(connection));
         }
         let bad_address = |why| PeerError::BadAddress { id, address: address.clone(), why };
         let channel = connect(&self.reach.dialer, &address, lane, self.connect_limit).map_err(bad_address)?;
-        connections.insert((id, lane), Connection { address, channel: channel.clone() });
-        Ok(client_on(channel))
+        let questions = Arc::new(Questions::new(client_on(channel.clone())));
+        Ok(take(connections.entry((id, lane)).insert_entry(Connection { address, channel, questions }).get()))
     }
 
     /// Returns a client with a new connection to `address`, such as that of a seed source.
@@ -254,11 +265,7 @@ impl Probe for Peers {
         if self.silence.is_active() {
             return None;
         }
-        let mut client = self.client(id, Lane::Control).ok()?;
-        // A heartbeat without log information, so the peer compares only the vote.
-        let vote = Some(types::vote_to_wire(&vote));
-        let request = wire::AppendRequest { envelope: self.envelope(id), vote, ..Default::default() };
-        let answer = client.heartbeat(request).await.ok()?.into_inner();
+        let answer = self.questions(id).ok()?.probe(self.envelope(id), types::vote_to_wire(&vote)).await.ok()?;
         self.spaces.record(id.0, level_of(answer.space_level));
         match answer.result? {
             append_response::Result::Matching(_) => Some(true),

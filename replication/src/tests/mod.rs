@@ -4,6 +4,7 @@ mod cluster;
 mod disk;
 mod full_disk;
 mod membership;
+mod questions;
 mod refusals;
 mod replication;
 mod restoring;

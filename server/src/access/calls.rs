@@ -171,6 +171,7 @@ pub static CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/FetchPage", Node),
     call("/calamus.raft.v1.Raft/FetchFrame", Node),
     call("/calamus.raft.v1.Raft/Append", Node).open_stream(),
+    call("/calamus.raft.v1.Raft/Ask", Node).open_stream(),
     call("/calamus.raft.v1.Raft/InstallSnapshot", Node).stream(),
     call("/calamus.raft.v1.Raft/Seed", Node).stream(),
     call("/grpc.health.v1.Health/Check", Nothing),

@@ -1,0 +1,72 @@
+//! Answers a peer's `Ask` stream; `raft/questions.rs` is the other end.
+//!
+//! # Probes that skip the core
+//!
+//! A probe asks whether this node has granted a vote above the leader's. The engine has each vote before it is granted,
+//! and a candidate's own before that counts. So if the engine's vote is the leader's, the answer is no.
+//!
+//! One probe in each heartbeat interval still goes through the core, so that a node whose core hangs stops counting as a
+//! part of a quorum. No read's correctness depends on that clock.
+
+use calamus_proto::raft::v1 as wire;
+use calamus_proto::raft::v1::ask_request::Question;
+use calamus_proto::raft::v1::ask_response::Answer;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::time::Instant;
+use tonic::{Request, Status, Streaming};
+
+use super::service::{CertifiedName, RaftService};
+use crate::types;
+
+struct Answering {
+    service: RaftService,
+    name: Option<CertifiedName>,
+    questions: Streaming<wire::AskRequest>,
+    core_answered: Option<Instant>,
+}
+
+/// One answer for each question. The stream ends with the first error, or when the node stops.
+pub(super) fn answers(
+    service: RaftService,
+    request: Request<Streaming<wire::AskRequest>>,
+) -> BoxStream<'static, Result<wire::AskResponse, Status>> {
+    let (name, stop) = (request.extensions().get().cloned(), service.core.stop.clone());
+    let answering = Box::new(Answering { service, name, questions: request.into_inner(), core_answered: None });
+    let answers = futures::stream::try_unfold(answering, async |mut answering| {
+        let Some(request) = answering.questions.message().await? else { return Ok(None) };
+        let answer = Some(answering.answer(request).await?);
+        Ok(Some((wire::AskResponse { answer }, answering)))
+    });
+    answers.take_until(async move { stop.wait().await }).boxed()
+}
+
+impl Answering {
+    async fn answer(&mut self, request: wire::AskRequest) -> Result<Answer, Status> {
+        let (question, wire::AskRequest { envelope, vote, .. }) = (request.question(), request);
+        self.service.check_name(self.name.as_ref(), envelope.as_ref())?;
+        match question {
+            Question::Probe => self.probe(envelope, vote).await.map(Answer::Probe),
+            Question::ReadIndex => self.service.answer_read_index(envelope.as_ref(), vote).await.map(Answer::ReadIndex),
+            Question::Unspecified => Err(Status::invalid_argument("this node does not know the question")),
+        }
+    }
+
+    async fn probe(
+        &mut self,
+        envelope: Option<wire::Envelope>,
+        vote: Option<wire::Vote>,
+    ) -> Result<wire::AppendResponse, Status> {
+        let service = &self.service;
+        let leader = service.leader_vote(service.check(envelope.as_ref())?, vote)?;
+        let core_runs = self.core_answered.is_some_and(|at| at.elapsed() < service.core.config.heartbeat_interval);
+        if core_runs && service.engine.vote() == Some(types::to_vote(&leader)) {
+            return Ok(service.stream_response(Ok(None)));
+        }
+        // A heartbeat without log information compares only the vote. Boxed, so that every probe's future is not as large.
+        let heartbeat = wire::AppendRequest { envelope, vote, ..Default::default() };
+        let response = Box::pin(service.answer_heartbeat(heartbeat)).await?;
+        self.core_answered = Some(Instant::now());
+        Ok(response)
+    }
+}
