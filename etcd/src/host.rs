@@ -17,6 +17,12 @@ pub trait Host: Send + Sync + 'static {
     /// Fails if they cannot be read.
     fn accounts(&self) -> Result<Accounts, Status>;
 
+    /// Tries [`Self::import_accounts`] without a change.
+    ///
+    /// # Errors
+    /// Fails if a user or role exceeds a limit, or conflicts with one of the host's.
+    fn check_accounts(&self, accounts: &Accounts) -> Result<(), Status>;
+
     /// Adds the users and roles of a snapshot. It may be called again with the same ones.
     async fn import_accounts(&self, accounts: Accounts) -> Result<(), Status>;
 

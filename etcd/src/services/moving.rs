@@ -34,6 +34,12 @@ impl Import for Etcd {
     /// Only the first step needs a right. The others need the import's random id, because the users change in between.
     async fn step(&self, request: Request<ImportStep>) -> Answer<ImportStepResponse> {
         let (permit, mut step) = self.open(request).await?;
+        if let Some(Step::Begin(begin)) = &mut step.step
+            && let Some(accounts) = begin.accounts.take()
+        {
+            self.require(&permit, Privilege::Users).await?;
+            self.host().check_accounts(&accounts)?;
+        }
         let permit = if matches!(step.step, Some(Step::Begin(_))) { permit } else { Permit::default() };
         let accounts =
             if let Some(Step::Accounts(accounts)) = &mut step.step { Some(std::mem::take(accounts)) } else { None };

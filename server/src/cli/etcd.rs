@@ -13,8 +13,9 @@ use calamus_client::{Credentials, Options};
 use calamus_etcd::key_fits;
 use calamus_etcd::snapshot::{Contents, SnapshotError, SnapshotFile};
 use calamus_proto::etcd::etcdserverpb::auth_client::AuthClient;
+use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use calamus_proto::etcd::etcdserverpb::{AuthStatusRequest, AuthenticateRequest, SnapshotRequest};
+use calamus_proto::etcd::etcdserverpb::{AuthStatusRequest, AuthenticateRequest, RangeRequest, SnapshotRequest};
 use calamus_proto::etcd::importpb::import_client::ImportClient;
 use calamus_proto::etcd::importpb::import_step::Step;
 use calamus_proto::etcd::importpb::{Begin, Finish, ImportStep, Leases, Versions};
@@ -24,7 +25,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use prost::Message;
 use serde_json::{Value, json};
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -37,6 +38,8 @@ use crate::peer;
 const STEP_ITEMS: usize = 1000;
 /// The most bytes of versions in one step, unless one version is larger.
 const STEP_BYTES: usize = 1 << 20;
+/// The largest request that a node can be set to take. A change holds two values, and must fit one of the engine.
+const MAX_VALUE_BYTES: usize = 4000 << 10;
 /// For how long after its first failure a call to the cluster is tried again.
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 /// The same for the etcd of `--from`.
@@ -171,9 +174,10 @@ async fn import(args: &ImportArgs) -> Result<Report, Failure> {
         (None, Some(path)) => Checked::open(path)?,
         (None, None) => unreachable!("clap requires FILE or --from"),
     };
-    snapshot.check_keys()?;
+    snapshot.check_sizes()?;
     let id = rand::random();
-    cluster.step(id, Step::Begin(Begin {})).await.map_err(|status| {
+    let begin = Begin { accounts: Some(snapshot.contents.accounts.clone()) };
+    cluster.step(id, Step::Begin(begin)).await.map_err(|status| {
         let failure = cluster.failure("the import did not begin", &status);
         if is_transient(&status) { unfinished(failure) } else { failure }
     })?;
@@ -298,7 +302,7 @@ struct Checked {
     file: SnapshotFile,
     contents: Contents,
     versions: u64,
-    /// The first version whose key is too long for a cluster.
+    /// The first version whose key or value is too long for a cluster.
     too_long: Option<KeyValue>,
 }
 
@@ -326,7 +330,7 @@ impl Checked {
             let contents = file.contents()?;
             let (mut versions, mut too_long) = (0, None);
             for version in file.versions() {
-                too_long = too_long.or(version?.kv.filter(|kv| !key_fits(&kv.key)));
+                too_long = too_long.or(version?.kv.filter(|kv| !key_fits(&kv.key) || kv.value.len() > MAX_VALUE_BYTES));
                 versions += 1;
             }
             Ok(Checked { file, contents, versions, too_long })
@@ -334,13 +338,20 @@ impl Checked {
         check().map_err(|error| Failure::new(format!("cannot use {name}"), error, ""))
     }
 
-    fn check_keys(&self) -> Result<(), Failure> {
-        let Some(KeyValue { key, mod_revision, .. }) = &self.too_long else { return Ok(()) };
-        let (start, bytes) = (key[..key.len().min(80)].escape_ascii(), key.len());
-        let why = format!("the key \"{start}...\" of revision {mod_revision} has {bytes} bytes");
-        let next = "in etcd, delete all keys above 2,032 bytes (a zero byte counts twice), write any other key, run \
-                    `etcdctl compact --physical` at the new revision, and take a new snapshot";
-        Err(Failure::new("the snapshot has a key that is too long", why, next))
+    fn check_sizes(&self) -> Result<(), Failure> {
+        let Some(KeyValue { key, value, mod_revision, .. }) = &self.too_long else { return Ok(()) };
+        let (part, bytes, which) = if key_fits(key) {
+            ("value", value.len(), "with values above 4,000 KiB")
+        } else {
+            ("key", key.len(), "above 2,032 bytes (a zero byte counts twice)")
+        };
+        let start = key[..key.len().min(80)].escape_ascii();
+        let why = format!("the {part} at \"{start}...\" of revision {mod_revision} has {bytes} bytes");
+        let next = format!(
+            "in etcd, delete all keys {which}, write any other key, run `etcdctl compact --physical` at the new \
+             revision, and take a new snapshot"
+        );
+        Err(Failure::new(format!("the snapshot has a {part} that is too long"), why, next))
     }
 
     fn describe(&self) -> Report {
@@ -452,7 +463,12 @@ impl Link {
 
     /// Replaces the contents of `file`, which is in `folder`, with a snapshot. Returns its length.
     async fn download(&mut self, file: &File, folder: &Path) -> Result<u64, Failure> {
-        let saved = self.call(async |channel, request| save_snapshot(channel, request, file).await).await;
+        let server = self.server;
+        let save = async |channel: Channel, request: Request<()>| {
+            catch_up(server, channel.clone(), request.metadata()).await?;
+            save_snapshot(channel, request, file).await
+        };
+        let saved = self.call(save).await;
         let saved = saved.map_err(|status| self.failure("cannot take a snapshot", &status))?;
         saved.map_err(|error| cannot_write(folder, &error))
     }
@@ -548,9 +564,25 @@ impl Link {
             Server::Cluster if is_transient(status) => "`calamus cluster status` shows the nodes",
             Server::Cluster => "",
             Server::Source if is_refusal => "check --from-ca, and that --from-user or --from-cert has the role root",
+            Server::Source if status.message().starts_with("etcdserver: ") && is_transient(status) => {
+                "restore etcd's quorum; or import a file from `etcdctl snapshot save`, which may lack the last writes"
+            }
             Server::Source => "check that --from is a client URL of etcd, and whether it needs https and --from-cert",
         };
         Failure::new(what, self.explain(status), next)
+    }
+}
+
+/// Makes a linearizable read. A snapshot is a copy of one member, which has all acknowledged writes only after that.
+async fn catch_up(server: Server, channel: Channel, metadata: &MetadataMap) -> Result<(), Status> {
+    let request = Request::from_parts(metadata.clone(), Default::default(), ());
+    match server {
+        // A user who may take snapshots need not have a right to any key.
+        Server::Cluster => AuthClient::new(channel).auth_status(request.map(|()| AuthStatusRequest {})).await.map(drop),
+        Server::Source => {
+            let any = RangeRequest { key: vec![0].into(), count_only: true, ..RangeRequest::default() };
+            KvClient::new(channel).range(request.map(|()| any)).await.map(drop)
+        }
     }
 }
 

@@ -3,6 +3,8 @@
 //! A permission is a grant on the tree `$etcd`. etcd's role `root` is an ordinary role here, which is created with all
 //! privileges and all of etcd's keys. So a role of that name from before gains nothing by its name.
 
+use std::collections::BTreeMap;
+
 use calamus_etcd::{KEYS, Refusal, Span};
 use calamus_proto::etcd::authpb::permission::Type;
 use calamus_proto::etcd::authpb::{Permission, Role, User, UserAddOptions};
@@ -76,16 +78,23 @@ pub fn give_role(stored: &mut Stored, user_name: &str, name: &str) -> Result<(),
 fn span_of(grant: &Grant) -> Option<Span> {
     let has_tree = if grant.tree_is_prefix { KEYS.starts_with(&grant.tree) } else { grant.tree == KEYS };
     let keys = KeyRange::from_message(grant.range.as_ref()).ok().filter(|_| has_tree)?;
-    Some(Span { start: keys.start().to_vec().into(), end: keys.end().map(|end| end.to_vec().into()) })
+    // In etcd's permissions, an empty key sorts last. No key is empty, so the first is a zero byte.
+    let start = keys.start().max(&[0]).to_vec().into();
+    Some(Span { start, end: keys.end().map(|end| end.to_vec().into()) }).filter(|span| !span.is_empty())
+}
+
+/// The keys that a permission covers in etcd. Older versions have stored permissions that cover none.
+fn covered_by(permission: &Permission) -> Option<Span> {
+    Some(Span::new(&permission.key, &permission.range_end)).filter(|span| !span.start.is_empty() && !span.is_empty())
 }
 
 /// Replaces the permission for the same keys, if there is one.
 pub fn grant(role: &mut AccessRole, permission: &Permission) -> Result<(), Refusal> {
-    let (span, kind) = (Span::new(&permission.key, &permission.range_end), permission.perm_type());
+    let (span, kind) = (covered_by(permission).ok_or(Refusal::INVALID_AUTH_MANAGEMENT)?, permission.perm_type());
     let (read, write, range) = (kind != Type::Write, kind != Type::Read, Some(range_of(&span)));
     let grant = Grant { read, write, tree: KEYS.to_owned(), tree_is_prefix: false, range };
     let _ = revoke(role, &span);
-    if span.is_empty() || Area::of(&grant).is_err() || role.grants.len() >= MAX_GRANTS {
+    if Area::of(&grant).is_err() || role.grants.len() >= MAX_GRANTS {
         return Err(Refusal::INVALID_AUTH_MANAGEMENT);
     }
     role.grants.push(grant);
@@ -114,32 +123,86 @@ pub fn permissions(role: &AccessRole) -> Vec<Permission> {
     all
 }
 
-/// Adds users and roles. One that exists keeps what it has, its password included.
+/// Adds users and roles. A name that exists must mean the same, as it does when an import is run again. Otherwise the
+/// users of one side would gain the rights of the other.
 pub fn import(stored: &mut Stored, imported: &Accounts) -> Result<(), Status> {
+    let Stored { roles, users, .. } = translate(imported)?;
+    let taken = |kind: &str, name: &str, what: &str| {
+        Status::failed_precondition(format!(
+            "the cluster has a {kind} {name:?} with {what} than etcd's; remove or rename it on one side"
+        ))
+    };
+    for new in roles {
+        match stored.roles.binary_search_by(|role| role.name.cmp(&new.name)) {
+            Ok(at) if has_same_rights(&stored.roles[at], &new) => {}
+            Ok(_) => return Err(taken("role", &new.name, "other rights")),
+            Err(at) => stored.roles.insert(at, new),
+        }
+    }
+    for new in users {
+        match user(stored, &new.name) {
+            Ok(old) if is_same_user(old, &new) => {}
+            Ok(_) => return Err(taken("user", &new.name, "other roles or another password")),
+            Err(_) => add_user(stored, new)?,
+        }
+    }
+    stored.etcd_enabled |= imported.enabled;
+    Ok(())
+}
+
+fn has_same_rights(a: &AccessRole, b: &AccessRole) -> bool {
+    let has_all = |a: &AccessRole, b: &AccessRole| {
+        b.grants.iter().all(|grant| a.grants.contains(grant)) && b.privileges.iter().all(|it| a.privileges.contains(it))
+    };
+    has_all(a, b) && has_all(b, a)
+}
+
+/// An imported user gets a verifier at its first sign-in. Without a bcrypt hash, a verifier is another password.
+fn is_same_user(old: &StoredUser, imported: &StoredUser) -> bool {
+    old.roles == imported.roles && old.bcrypt == imported.bcrypt && (old.verifier.is_none() || !old.bcrypt.is_empty())
+}
+
+/// The users and roles of etcd alone.
+fn translate(imported: &Accounts) -> Result<Stored, Status> {
     let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
     let role_name = |name: String| if name == ADMIN { IMPORTED_ADMIN.to_owned() } else { name };
+    let refused = |kind: &str, name: &str, why: &str| {
+        Status::invalid_argument(format!("etcd's {kind} {name:?} cannot be imported: {why}; change it in etcd"))
+    };
+    let mut stored = Stored::default();
     for one in &imported.roles {
         let name = role_name(text(&one.name));
-        if role(stored, &name).is_err() {
-            add_role(stored, &name)?;
-        }
-        // An empty range grants nothing, and older versions of etcd have stored them.
-        let is_usable = |permission: &&Permission| !Span::new(&permission.key, &permission.range_end).is_empty();
-        for permission in one.key_permission.iter().filter(|_| name != ROOT).filter(is_usable) {
-            grant(role(stored, &name)?, permission)?;
+        add_role(&mut stored, &name).map_err(|status| refused("role", &name, status.message()))?;
+        let role = role(&mut stored, &name)?;
+        for permission in joined(&one.key_permission).filter(|_| name != ROOT) {
+            grant(role, &permission).map_err(|_| {
+                refused("role", &name, &format!("it has over {MAX_GRANTS} permissions, or a key that is too long"))
+            })?;
         }
     }
     for one in &imported.users {
         let name = text(&one.name);
-        if user(stored, &name).is_err() {
-            let has_password = one.options.is_none_or(|options| !options.no_password);
-            let bcrypt = if has_password { one.password.to_vec() } else { Vec::new() };
-            add_user(stored, StoredUser { name: name.clone(), bcrypt, ..StoredUser::default() })?;
-        }
-        one.roles.iter().try_for_each(|given| give_role(stored, &name, &role_name(given.clone())))?;
+        let has_password = one.options.is_none_or(|options| !options.no_password);
+        let bcrypt = if has_password { one.password.to_vec() } else { Vec::new() };
+        add_user(&mut stored, StoredUser { name: name.clone(), bcrypt, ..StoredUser::default() })
+            .and_then(|()| {
+                one.roles.iter().try_for_each(|role| give_role(&mut stored, &name, &role_name(role.clone())))
+            })
+            .map_err(|status| refused("user", &name, status.message()))?;
     }
-    stored.etcd_enabled |= imported.enabled;
-    Ok(())
+    Ok(stored)
+}
+
+/// One permission for each range. etcd may hold several, and applies them all.
+fn joined(permissions: &[Permission]) -> impl Iterator<Item = Permission> {
+    let mut by_range = BTreeMap::new();
+    for (Span { start, end }, new) in permissions.iter().filter_map(|one| Some((covered_by(one)?, one))) {
+        let first = by_range.entry((start, end)).or_insert_with(|| new.clone());
+        if first.perm_type != new.perm_type {
+            first.set_perm_type(Type::Readwrite);
+        }
+    }
+    by_range.into_values()
 }
 
 /// Auth is on in the result only if `root` could sign in there.
@@ -169,3 +232,7 @@ pub fn export(policy: &Policy) -> Accounts {
         roles: policy.stored().roles.iter().map(role).collect(),
     }
 }
+
+#[cfg(test)]
+#[path = "accounts_test.rs"]
+mod accounts_test;

@@ -29,7 +29,7 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::access::caller::Proof;
-use crate::access::{Caller, policy};
+use crate::access::{Caller, change, policy};
 use crate::config::ServeConfig;
 use crate::failure::Failure;
 use crate::monitor::Monitor;
@@ -40,6 +40,7 @@ use crate::services::bodies::RequestBody;
 use crate::services::cluster::ClusterService;
 use crate::services::limits::Limits;
 use crate::services::shortcut::Shortcut;
+use crate::services::status::of_node_error;
 
 pub const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
 /// How long a promotion is waited for. After that, the learner is still promoted once it has caught up.
@@ -161,6 +162,12 @@ struct NodeHost {
 impl Host for NodeHost {
     fn accounts(&self) -> Result<Accounts, Status> {
         Ok(accounts::export(&*self.users.access.policy().map_err(status_of)?))
+    }
+
+    fn check_accounts(&self, imported: &Accounts) -> Result<(), Status> {
+        let mut stored = self.users.access.policy().map_err(status_of)?.stored().clone();
+        accounts::import(&mut stored, imported)?;
+        change::checked(stored).map(drop).map_err(|error| of_node_error(&error))
     }
 
     async fn import_accounts(&self, imported: Accounts) -> Result<(), Status> {

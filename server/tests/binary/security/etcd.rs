@@ -33,7 +33,7 @@ fn request(method: &str) -> Vec<u8> {
         "Watch" => watch_request("k", "", 0).encode_to_vec(),
         "Alarm" => pb::AlarmRequest { action: 1, member_id: 0, alarm: 1 }.encode_to_vec(),
         "Proclaim" | "Resign" => v3electionpb::ResignRequest { leader }.encode_to_vec(),
-        "Step" => importpb::ImportStep { id: 1, step: Some(importpb::import_step::Step::Begin(importpb::Begin {})) }
+        "Step" => importpb::ImportStep { id: 1, step: Some(importpb::import_step::Step::Begin(Default::default())) }
             .encode_to_vec(),
         "RoleGrantPermission" => {
             pb::AuthRoleGrantPermissionRequest { name: "other".to_owned(), perm: Some(authpb::Permission::default()) }
