@@ -28,6 +28,9 @@ mod request;
 mod txn;
 mod writer;
 
+#[cfg(test)]
+mod order_test;
+
 use std::time::Duration;
 
 use calamus_disk::ids::Term;

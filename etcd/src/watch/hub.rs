@@ -243,3 +243,32 @@ fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read,
     }
     Ok(Read::Changes { changes, next, is_part: from.sub > 0 || next.sub > 0 })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watcher_that_ends_leaves_the_others_of_its_key_and_no_trace() {
+        let (hub, mailbox) = (Hub::default(), Arc::<Mailbox>::default());
+        let (key, range) = (Span::key(&"k".into()), Span::new(&"k".into(), &"l".into()));
+        let mut tokens: Vec<Token> = [&key, &range, &key, &range].map(|span| join(&hub, span, &mailbox)).into();
+        for revision in 2..6 {
+            let at = Position::start_of(revision);
+            let changes = vec![Change { at, key: "k".into(), new: None, previous: None }];
+            hub.hand_out(at, Read::Changes { changes, next: Position::start_of(revision + 1), is_part: false });
+            let mut served: Vec<Token> = mailbox.take().into_iter().map(|(token, _)| token).collect();
+            served.sort_unstable();
+            assert_eq!(served, tokens);
+            hub.end_watcher(tokens.remove(0));
+        }
+        let left = hub.watchers.lock();
+        assert_eq!([hub.count(), left.all.len(), left.by_key.len(), left.by_range.len()], [0; 4]);
+    }
+
+    fn join(hub: &Hub, span: &Span, mailbox: &Arc<Mailbox>) -> Token {
+        let token = hub.new_watcher();
+        assert!(hub.join(token, span, (1, 2), mailbox));
+        token
+    }
+}

@@ -15,6 +15,8 @@ use calamus_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
 };
+use calamus_proto::etcd::v3lockpb::lock_client::LockClient;
+use calamus_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
@@ -253,4 +255,48 @@ async fn a_write_that_reads_too_much_is_refused() {
     let txn = |count| TxnRequest { success: vec![nested.clone(); count], ..TxnRequest::default() };
     kv.txn(txn(32)).await.unwrap();
     assert!(kv.txn(txn(64)).await.unwrap_err().message().contains("250,000 keys"));
+}
+
+#[tokio::test]
+async fn a_watcher_with_too_long_a_range_is_refused() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &["--etcd"]);
+    for (end_bytes, reason) in [(2048, ""), (2049, "request is too large")] {
+        let (key, range_end) = (vec![1; 2048].into(), vec![2; end_bytes].into());
+        let create = RequestUnion::CreateRequest(WatchCreateRequest { key, range_end, ..Default::default() });
+        let requests = futures::stream::iter([WatchRequest { request_union: Some(create) }]);
+        let response = next(WatchClient::new(channel(&node.address)).watch(requests).await.unwrap().get_mut()).await;
+        assert!(response.canceled != reason.is_empty() && response.cancel_reason.ends_with(reason), "{response:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_contender_that_gives_up_leaves_the_queue_unless_its_lease_has_asked_again() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = start(&temp, &["--etcd"]);
+    let channel = channel(&node.address);
+    for id in 1..=3 {
+        LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+    }
+    let lock = |lease| {
+        let mut client = LockClient::new(channel.clone());
+        tokio::spawn(async move { client.lock(LockRequest { name: "m".into(), lease }).await.unwrap().into_inner() })
+    };
+    let owner = lock(1).await.unwrap();
+    let (mut queue, mut waiting) = (watch(&channel, watch_request("m/", "m0", 0)).await, Vec::new());
+    for lease in [2, 2, 3] {
+        waiting.push(lock(lease));
+        next(&mut queue).await;
+    }
+    let [first, again, other] = waiting.try_into().unwrap();
+    for call in [first, other] {
+        call.abort();
+        call.await.unwrap_err();
+    }
+    let left = next(&mut queue).await.events.remove(0).kv.unwrap();
+    assert_eq!((&left.key[..], left.version), (&b"m/3"[..], 0));
+    LockClient::new(channel.clone()).unlock(UnlockRequest { key: owner.key }).await.unwrap();
+    assert_eq!(again.await.unwrap().key, "m/2");
+    let held: Vec<_> = all(&channel, 0).await.unwrap().kvs.into_iter().map(|pair| pair.key).collect();
+    assert_eq!(held, ["m/2"]);
 }
