@@ -8,6 +8,7 @@
 //! | [`slots`] | raw bytes of `node.meta` and `vote`, or payloads with valid checksums | opening succeeds or returns an error; a decoded value encodes to the same bytes |
 //! | [`record`] | raw bytes of a record, or a record with valid checksums | it is rejected, or the state can still be read, written and checked |
 //! | [`operations`] | transactions, readers, checkpoints, reopening and power cuts | the database matches a model |
+//! | [`bolt`] | changes to a bbolt file, as etcd's snapshots are | every walk ends, in order, within the size of the file |
 //!
 //! Every panic is a bug: invalid bytes must only cause errors.
 //!
@@ -15,6 +16,7 @@
 //! directory ([`sound`]), and some changes recompute the checksums. Those simulate a hostile peer or a bug in the
 //! engine.
 
+pub mod bolt;
 mod damage;
 pub mod journal;
 pub mod operations;
