@@ -1,4 +1,5 @@
-//! The requests of each workload. Writes and renewals go to the leader, and reads to all nodes.
+//! The requests of each workload. Writes and renewals go to the leader, and reads to all nodes. A lone
+//! reader gets the leader, because a follower would cost one system a round trip more than the other.
 //!
 //! All keys are written beforehand, so that the faster system does not end up with more of them.
 
@@ -21,6 +22,8 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::rows::{Kind, MOST_CLIENTS, Row};
 use super::server::{LEASE_TTL, Server};
@@ -79,6 +82,7 @@ pub async fn run(
         Load { kind: row.kind, server: server.clone(), connections, revisions: Vec::new(), renewals: Vec::new() };
     match row.kind {
         Kind::Txn => load.read_revisions(&workload.prefix()).await?,
+        Kind::Get | Kind::Page if row.clients == 1 => load.connections.all.clone_from(&load.connections.leader),
         Kind::Renewal => load.open_renewals(row.clients).await?,
         _ => {}
     }
@@ -170,6 +174,9 @@ impl Target for Load {
                 let mut renewal = self.renewals[client].lock().await;
                 renewal.requests.send(renewal_of(client)).await?;
                 renewal.receive().await
+            }
+            Kind::Empty => {
+                Ok(HealthClient::new(self.leader(client)).check(HealthCheckRequest::default()).await.map(drop)?)
             }
             _ => Ok(KvClient::new(self.leader(client)).put(etcd::put(key, value)).await.map(drop)?),
         }

@@ -19,7 +19,7 @@ use anyhow::ensure;
 
 use crate::Common;
 use crate::report::{print_line, print_marks};
-use rows::{Comparison, Line, Row};
+use rows::{Comparison, Kind, Line, Row};
 use server::Server;
 
 /// Options of `etcd`.
@@ -69,7 +69,7 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         servers.push(server);
     }
 
-    let mut comparisons = Vec::new();
+    let (mut comparisons, mut marks) = (Vec::new(), Vec::new());
     for row in rows {
         let mut lines = [0, 1].map(|system| Line::new(servers[system].name(), row));
         let length = Duration::from_millis(args.millis) * row.stretch();
@@ -81,12 +81,16 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
             }
         }
         lines.iter().for_each(|line| print_line(args.json, &line.text(), &line.json()));
-        comparisons.push(Comparison::of(&lines[0], &lines[1]));
+        let comparison = Comparison::of(&lines[0], &lines[1]);
+        if row.kind != Kind::Empty {
+            marks.extend(comparison.marks());
+        }
+        comparisons.push(comparison);
     }
     if !args.json {
         println!("\nCalamus against etcd, medians of the rounds' ratios");
     }
     comparisons.iter().for_each(|comparison| print_line(args.json, &comparison.text(), &comparison.json()));
-    print_marks(args.json, &comparisons.iter().flat_map(Comparison::marks).collect::<Vec<_>>());
+    print_marks(args.json, &marks);
     Ok(())
 }

@@ -23,6 +23,8 @@ pub enum Kind {
     Watch,
     /// Each client renews its own lease, on a stream of its own.
     Renewal,
+    /// A health check, which does no work: the ceiling of the rows of single calls. It has no marks.
+    Empty,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +34,7 @@ pub struct Row {
 }
 
 pub fn all() -> impl Iterator<Item = Row> {
-    let kinds = [Kind::Put, Kind::Txn, Kind::Get, Kind::Page, Kind::Watch, Kind::Renewal];
+    let kinds = [Kind::Put, Kind::Txn, Kind::Get, Kind::Page, Kind::Watch, Kind::Renewal, Kind::Empty];
     kinds.into_iter().flat_map(|kind| [1, 64, MOST_CLIENTS].map(|clients| Row { kind, clients }))
 }
 
@@ -45,6 +47,7 @@ impl Row {
             Kind::Page => "range of 100 keys",
             Kind::Watch => "watch",
             Kind::Renewal => "lease renewal",
+            Kind::Empty => "empty call",
         };
         format!("{kind}, {} client{}", self.clients, if self.clients == 1 { "" } else { "s" })
     }
