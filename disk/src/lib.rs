@@ -172,7 +172,8 @@ pub trait DiskFile: Send + Sync + 'static {
 
 /// A slice of `length` zeros, or 1 MiB if that is less.
 fn zeros(length: u64) -> IoSlice<'static> {
-    static ZEROS: [u8; ZERO_PIECE_BYTES] = [0; ZERO_PIECE_BYTES];
+    // A static array would be a megabyte of the executable.
+    static ZEROS: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| vec![0; ZERO_PIECE_BYTES]);
     IoSlice::new(&ZEROS[..length.min(ZERO_PIECE_BYTES as u64) as usize])
 }
 

@@ -36,6 +36,8 @@ type Answer<T> = Result<Response<T>, Status>;
 impl Etcd {
     /// Adds all services but `Auth`.
     #[must_use]
+    // The host then compiles their gRPC code: for size, and `KV` only once.
+    #[inline]
     pub fn add_to(&self, routes: Routes) -> Routes {
         routes
             .add_service(self.kv_server())
