@@ -32,14 +32,15 @@ use tonic::{Code, Request, Status};
 use super::common::{print, waits_for};
 use super::credentials::{CredentialFlags, given_password, prompt, warn};
 use super::{ClientArgs, Endpoint, Exit, Failure, block_on, table};
+use crate::config::etcd::MAX_REQUEST_KIB;
 use crate::peer;
 
 /// The most leases or versions in one step.
 const STEP_ITEMS: usize = 1000;
 /// The most bytes of versions in one step, unless one version is larger.
 const STEP_BYTES: usize = 1 << 20;
-/// The largest request that a node can be set to take. A change holds two values, and must fit one of the engine.
-const MAX_VALUE_BYTES: usize = 4000 << 10;
+/// The largest request that a node can be set to take.
+const MAX_VALUE_BYTES: usize = (MAX_REQUEST_KIB as usize) << 10;
 /// For how long after its first failure a call to the cluster is tried again.
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 /// The same for the etcd of `--from`.

@@ -7,6 +7,8 @@ use clap::{Args, value_parser};
 use super::Endpoint;
 
 const DEFAULT_PROGRESS_MS: u32 = 5000;
+/// A change holds two values, and must fit one value of the engine.
+pub(crate) const MAX_REQUEST_KIB: u32 = 4000;
 const DEFAULT_REQUEST_KIB: u32 = 1536;
 const DEFAULT_TXN_OPS: u32 = 128;
 
@@ -34,7 +36,7 @@ pub(crate) struct EtcdConfig {
     #[arg(long, env = "CALAMUS_ETCD_PROGRESS_MS", default_value_t = DEFAULT_PROGRESS_MS, value_parser = value_parser!(u32).range(100..), value_name = "MS")]
     pub etcd_progress_ms: u32,
     /// The largest request, in KiB.
-    #[arg(long, env = "CALAMUS_ETCD_REQUEST_KIB", default_value_t = DEFAULT_REQUEST_KIB, value_parser = value_parser!(u32).range(1..=4000), value_name = "KIB")]
+    #[arg(long, env = "CALAMUS_ETCD_REQUEST_KIB", default_value_t = DEFAULT_REQUEST_KIB, value_parser = value_parser!(u32).range(1..=i64::from(MAX_REQUEST_KIB)), value_name = "KIB")]
     pub etcd_request_kib: u32,
     /// The most compares, and operations in each branch, of a transaction.
     #[arg(long, env = "CALAMUS_ETCD_TXN_OPS", default_value_t = DEFAULT_TXN_OPS, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]

@@ -24,12 +24,14 @@ pub const ROOT: &str = "root";
 const IMPORTED_ADMIN: &str = "etcd-admin";
 
 pub fn user<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut StoredUser, Refusal> {
-    stored.users.iter_mut().find(|user| user.name == name).ok_or(Refusal::USER_NOT_FOUND)
+    let at = stored.users.binary_search_by(|user| user.name.as_str().cmp(name)).or(Err(Refusal::USER_NOT_FOUND))?;
+    Ok(&mut stored.users[at])
 }
 
 pub fn role<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut AccessRole, Refusal> {
     let missing = if name == ADMIN { Refusal::INVALID_AUTH_MANAGEMENT } else { Refusal::ROLE_NOT_FOUND };
-    stored.roles.iter_mut().find(|role| role.name == name).ok_or(missing)
+    let at = stored.roles.binary_search_by(|role| role.name.as_str().cmp(name)).or(Err(missing))?;
+    Ok(&mut stored.roles[at])
 }
 
 pub fn add_user(stored: &mut Stored, new: StoredUser) -> Result<(), Status> {
