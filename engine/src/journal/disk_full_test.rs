@@ -1,15 +1,22 @@
-//! The journal never underestimates the space that it needs.
+//! The journal never underestimates the space that it needs, and takes none for a spare that cannot fit.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_disk::SimDisk;
+use calamus_disk::error::StorageError;
+use calamus_disk::{CountingDisk, Disk, DiskInFront, SimDisk};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::journal::format::MIN_SEGMENT_BYTES;
 use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
-use crate::journal::{Journal, JournalMode};
+use crate::journal::{Journal, JournalMode, JournalOptions};
+
+fn append(journal: &Journal, lengths: &[usize]) {
+    let (callback, outcome) = done();
+    journal.append(frames_after(end_of(journal), 1, lengths), callback).expect("append");
+    outcome.recv().expect("the callback runs").expect("durable");
+}
 
 #[test]
 fn new_segments_never_exceed_the_estimate() {
@@ -39,4 +46,49 @@ fn new_segments_never_exceed_the_estimate() {
         }
     }
     assert!(exact > 100, "the estimate was exact in only {exact} of 800 cases");
+}
+
+/// Every attempt would fill the disk for a moment, and fail the writes of checkpoints and of other programs.
+#[test]
+fn a_spare_is_prepared_only_once_it_fits() {
+    const SEGMENT_BYTES: u64 = 4 << 20;
+    let sim = SimDisk::new(1);
+    let disk = CountingDisk::new(Arc::new(sim.clone()));
+    let options = JournalOptions { segment_bytes: SEGMENT_BYTES, ..small(JournalMode::Inline) };
+    let journal = Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, options).expect("create");
+    sim.set_space_limit(Some(2 * SEGMENT_BYTES - 1));
+    append(&journal, &[10]);
+    let before = disk.snapshot();
+    journal.set_short_of_space(true).expect("a missing spare is no error");
+    assert_eq!((disk.snapshot() - before, journal.stats().spares), (Default::default(), 0));
+
+    sim.set_space_limit(Some(2 * SEGMENT_BYTES));
+    append(&journal, &[10]);
+    journal.set_short_of_space(true).expect("there is space");
+    assert_eq!(journal.stats().spares, 1);
+}
+
+/// Reports no free space but accepts writes, as ext4 does for root.
+struct ReportsNoSpace(SimDisk);
+
+impl DiskInFront for ReportsNoSpace {
+    fn behind(&self) -> &dyn Disk {
+        &self.0
+    }
+
+    fn free_bytes(&self, _path: &Path) -> Result<u64, StorageError> {
+        Ok(0)
+    }
+}
+
+#[test]
+fn the_writer_gets_its_segment_whatever_the_disk_reports() {
+    for mode in [JournalMode::Inline, JournalMode::Threaded] {
+        let disk = Arc::new(ReportsNoSpace(SimDisk::new(1)));
+        let journal = Journal::create(disk, Path::new("/j"), EMPTY, small(mode)).expect("create");
+        for _ in 0..200 {
+            append(&journal, &[40_000]);
+        }
+        assert_eq!(journal.stats().segments, 200, "{mode:?}");
+    }
 }

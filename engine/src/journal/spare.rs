@@ -16,7 +16,8 @@
 //!
 //! The writer cannot reject frames that are already queued. If it needs a spare during a shortage, it draws on the
 //! reserve or waits, and retries ([`crate::space::retry`]). [`crate::space`] explains why that should be rare. A
-//! spare created in advance never uses the reserve. While space is short, surplus spares are deleted.
+//! spare created in advance never uses the reserve, and is not begun unless the free space can hold it. The writer's
+//! own attempt ignores the reported free space, which can be too low. While space is short, surplus spares are deleted.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -71,8 +72,19 @@ fn is_due(failure: Option<&Failure>) -> bool {
 
 enum Task {
     Retire { segment: u64, keep_as: Option<u64> },
-    Create { spare: u64 },
+    Create { spare: u64, in_advance: bool },
     Remove { spare: PathBuf },
+}
+
+/// Who runs a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Runner {
+    /// Closing the journal aborts its zeroing.
+    SpareThread,
+    /// A caller in inline mode, who does not need the spare yet.
+    Caller,
+    /// The writer, which needs a spare now.
+    Writer,
 }
 
 impl Spares {
@@ -113,7 +125,7 @@ impl Spares {
         self.ready.len() > self.kept()
     }
 
-    fn take_task(&mut self) -> Option<Task> {
+    fn take_task(&mut self, runner: Runner) -> Option<Task> {
         if !self.has_task() {
             return None;
         }
@@ -128,19 +140,21 @@ impl Spares {
         {
             return Some(Task::Remove { spare });
         }
-        Some(Task::Create { spare: self.next() })
+        Some(Task::Create { spare: self.next(), in_advance: runner != Runner::Writer && !self.urgent })
     }
 }
 
-/// Runs one task. Returns `false` if no task is due. With `may_stop`, closing the journal aborts zeroing.
-fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
-    let Some(task) = shared.state.lock().spares.take_task() else { return Ok(false) };
+/// Runs one task. Returns `false` if no task is due.
+fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
+    let Some(task) = shared.state.lock().spares.take_task(runner) else { return Ok(false) };
     let (disk, directory) = (&*shared.disk, shared.directory.as_path());
     let outcome = match &task {
         Task::Retire { segment, keep_as } => retire_file(disk, directory, *segment, *keep_as, &shared.retrier),
-        Task::Create { spare } => {
+        // The attempt would take all remaining space before it fails.
+        Task::Create { in_advance: true, .. } if !segment_fits(shared) => Ok(None),
+        Task::Create { spare, .. } => {
             let path = spare_path(directory, *spare);
-            let next = |done| pace_zeroing(shared, done, may_stop);
+            let next = |done| pace_zeroing(shared, done, runner == Runner::SpareThread);
             make_zeroed(disk, &path, shared.geometry.segment_bytes, &next).and_then(|finished| {
                 shared.retrier.retry(|| disk.sync_dir(directory))?;
                 Ok(finished.then_some(path))
@@ -155,6 +169,8 @@ fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
         Ok(spare) => {
             match task {
                 Task::Retire { .. } => state.spares.retire_failure = None,
+                // The next group asks again, and so does a waiting writer.
+                Task::Create { .. } if spare.is_none() => state.spares.wanted = false,
                 Task::Create { .. } => (state.spares.create_failure, state.spares.failure_logged) = (None, false),
                 Task::Remove { .. } => {}
             }
@@ -176,6 +192,11 @@ fn housekeep(shared: &Shared, may_stop: bool) -> Result<bool, StorageError> {
             Err(error)
         }
     }
+}
+
+/// Whether the free space can hold a segment. A disk that cannot report its free space counts as unlimited.
+fn segment_fits(shared: &Shared) -> bool {
+    shared.disk.free_bytes(&shared.directory).unwrap_or(u64::MAX) >= shared.geometry.segment_bytes
 }
 
 /// Pauses zeroing while the journal is busy, unless the writer is waiting for this file.
@@ -255,7 +276,7 @@ pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
             shared.spare_wake.wait(&mut state);
         } else {
             drop(state);
-            let failed = housekeep(shared, false).err();
+            let failed = housekeep(shared, Runner::Writer).err();
             state = shared.state.lock();
             if let Some(error) = failed.filter(|_| state.spares.create_failure.is_none()) {
                 return Err(error);
@@ -267,7 +288,7 @@ pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
 /// Runs all due tasks (inline mode). A shortage is not an error here, because the spare is not needed yet.
 pub(super) fn housekeep_all(shared: &Shared) -> Result<(), StorageError> {
     loop {
-        match housekeep(shared, false) {
+        match housekeep(shared, Runner::Caller) {
             Ok(true) => {}
             Ok(false) => return Ok(()),
             Err(error) if Shortage::of(&error).is_some() => return Ok(()),
@@ -290,7 +311,7 @@ pub(super) fn run(shared: &Shared) {
             }
         }
         // Retried every second, but logged only once.
-        if let Err(error) = housekeep(shared, true)
+        if let Err(error) = housekeep(shared, Runner::SpareThread)
             && !std::mem::replace(&mut shared.state.lock().spares.failure_logged, true)
         {
             tracing::warn!(%error, "no spare journal segment could be prepared");
