@@ -1,13 +1,15 @@
 //! Full disks under load: on a follower, on the leader, and on all nodes. No acknowledged write is lost, rejections
 //! give the reason, and nodes recover without a restart once space is freed.
 
+use std::path::Path;
 use std::process::Command;
 
 use calamus_client::{Client, Txn, TxnError, range};
+use calamus_engine::EngineOptions;
 use calamus_harness::DiskFault;
 use calamus_proto::v1::NodeStatus;
 use calamus_tests::acknowledged::{Ledger, Load, value, values};
-use calamus_tests::cluster::{Cluster, Setup};
+use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::{LIMIT, share, until};
 
 use super::{CLIENTS, LOAD_LIMIT, setup};
@@ -16,19 +18,30 @@ use super::{CLIENTS, LOAD_LIMIT, setup};
 const SCRATCH: &str = "scratch";
 const VALUE_BYTES: usize = 50_000;
 
-fn with_space(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Setup {
-    let setup = setup().flag("--reserve-mib", reserve_mib).flag("--retention-mib", 0);
-    setup.flag("--space-low-mib", low_mib).flag("--space-high-mib", high_mib)
-}
-
 /// Starts a cluster whose disks are controlled by [`fill`] and [`free`].
-async fn begin(setup: Setup) -> Cluster {
+async fn begin(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Cluster {
+    let setup = setup().flag("--reserve-mib", reserve_mib).flag("--retention-mib", 0);
+    let setup = setup.flag("--space-low-mib", low_mib).flag("--space-high-mib", high_mib);
     let cluster = Cluster::start_with(setup, |cluster| cluster.control_disks().expect("control files")).await;
     for node in 0..cluster.len() {
-        let what = format!("the reserve of {} is taken", cluster.name(node));
-        until(&what, LIMIT, async || cluster.status(node).await.filter(|status| status.reserve_bytes > 0)).await;
+        let what = format!("{} has its reserve and a spare segment", cluster.name(node));
+        until(&what, LIMIT, async || {
+            let reserve_bytes = cluster.status(node).await?.reserve_bytes;
+            (reserve_bytes == u64::from(reserve_mib) << 20 && has_spare(cluster.directory(node))).then_some(())
+        })
+        .await;
     }
     cluster
+}
+
+/// Whether the node has finished a spare journal segment. It deletes an unfinished one when the disk fills up, which
+/// can free more space than the watermarks of these tests.
+fn has_spare(directory: &Path) -> bool {
+    let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
+    entries(directory).flat_map(|generation| entries(&generation.path().join("journal"))).any(|file| {
+        file.file_name().to_string_lossy().starts_with("spare-")
+            && file.metadata().is_ok_and(|file| file.len() == EngineOptions::default().journal.segment_bytes)
+    })
 }
 
 /// Prevents the node's files from growing.
@@ -64,7 +77,7 @@ fn index(position: Option<calamus_proto::v1::Position>) -> u64 {
 /// catches up once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower() {
-    let mut cluster = begin(with_space(8, 1, 2)).await;
+    let mut cluster = begin(8, 1, 2).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", VALUE_BYTES)).await;
     load.progress(50, LOAD_LIMIT).await;
     let full = cluster.follower().await;
@@ -91,7 +104,7 @@ async fn a_follower() {
 /// A leader with a full disk hands over leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader() {
-    let mut cluster = begin(with_space(96, 16, 32)).await;
+    let mut cluster = begin(96, 16, 32).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 3_000)).await;
     load.progress(100, LOAD_LIMIT).await;
     let full = cluster.leader().await;
@@ -139,7 +152,7 @@ async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
 /// space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_three() {
-    let mut cluster = begin(with_space(96, 16, 32)).await;
+    let mut cluster = begin(96, 16, 32).await;
     let client = cluster.client().await;
     let (mut ledger, mut next) = (Ledger::default(), 0);
     for key in 0..20_u64 {
