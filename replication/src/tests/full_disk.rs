@@ -1,5 +1,7 @@
 //! Full disks: which requests succeed, which are rejected, and recovery without a restart.
 
+use std::time::Duration;
+
 use calamus_disk::LosingDisk;
 use calamus_engine::replica::SpaceLevel;
 use calamus_proto::v1::{Consistency, TxnResponse};
@@ -133,14 +135,17 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
 fn a_full_cluster_keeps_its_leader_and_recovers() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
-    let term = cluster.leader().leading();
-    for node in &cluster.nodes {
+    let leader = cluster.leader();
+    let (term, core) = (leader.leading(), leader.node().core());
+    // The followers go first: the leader would hand over to one that has not reported its shortage yet.
+    for node in cluster.nodes.iter().filter(|node| node.identity.raft_id != leader.identity.raft_id) {
         node.disk.set_space_limit(Some(0));
+        let reported = || core.peers.spaces.level(node.identity.raft_id.0, Duration::MAX);
+        retry("the leader knows of its shortage", || reported().filter(|level| *level != SpaceLevel::Normal));
     }
-    wait_for_refusal(&cluster);
-    for node in &cluster.nodes {
-        retry("it has noticed the shortage", || (level(node) != SpaceLevel::Normal).then_some(()));
-    }
+    leader.disk.set_space_limit(Some(0));
+    retry("the watchdog has noticed", || (core.peers.spaces.own().level != SpaceLevel::Normal).then_some(()));
+    assert_eq!(core.successor_with_space(), None);
     wait_for_refusal(&cluster);
     assert_eq!(cluster.leader().leading(), term, "leadership does not move to another full node");
     for node in &cluster.nodes {

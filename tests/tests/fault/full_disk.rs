@@ -173,12 +173,15 @@ async fn all_three() {
     }
     let deleted = client.txn(Txn::new().delete(SCRATCH, "7")).await.expect("deletes still work");
     assert!(deleted.txn_id > 0);
-    let status = Command::new(env!("CARGO_BIN_EXE_calamus-fault"))
-        .args(["cluster", "status", "--endpoints", cluster.address(0)])
-        .output()
-        .expect("the process runs");
-    let table = String::from_utf8_lossy(&status.stdout).into_owned();
-    assert_eq!(table.matches("deletes only").count(), 3, "{table}");
+    // Retry, because the table shows a member that answers late as unreachable.
+    until("`cluster status` shows the level of all three", LIMIT, async || {
+        let status = Command::new(env!("CARGO_BIN_EXE_calamus-fault"))
+            .args(["cluster", "status", "--endpoints", cluster.address(0)])
+            .output()
+            .expect("the process runs");
+        (String::from_utf8_lossy(&status.stdout).matches("deletes only").count() == 3).then_some(())
+    })
+    .await;
 
     cluster.kill_all().await;
     for node in 0..cluster.len() {
