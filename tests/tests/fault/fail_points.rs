@@ -2,7 +2,8 @@
 
 use std::panic::AssertUnwindSafe;
 
-use calamus_tests::acknowledged::{Ledger, Load, values};
+use calamus_proto::v1::Entry;
+use calamus_tests::acknowledged::{DOCUMENTS, Ledger, Load, values};
 use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::{LIMIT, until};
 
@@ -28,7 +29,10 @@ async fn loses_something(slow_syncs: &[(&str, &str)]) -> bool {
             assert!(log.contains(DAMAGED), "{} ended, and not for damage:\n{log}", cluster.name(node));
             return Some(true);
         }
-        cluster.scan_from(0, "documents").await.is_ok().then_some(false)
+        for node in 0..cluster.len() {
+            cluster.status(node).await?;
+        }
+        scan_from_leader(&cluster, DOCUMENTS).await.map(|_| false)
     })
     .await;
     let lost = damaged || {
@@ -39,10 +43,16 @@ async fn loses_something(slow_syncs: &[(&str, &str)]) -> bool {
     lost
 }
 
+/// Only the leader is sure to answer after a loss. A node that had committed the lost writes may stop its consensus.
+async fn scan_from_leader(cluster: &Cluster, tree: &str) -> Option<Vec<Entry>> {
+    cluster.scan_from(cluster.leader_now().await?, tree).await.ok()
+}
+
+/// Whether the leader's data differs from the acknowledged writes.
 pub async fn differs(cluster: &Cluster, ledger: &Ledger) -> bool {
     for tree in ledger.trees() {
-        let found = until("a scan", LIMIT, async || cluster.scan_from(0, tree).await.ok()).await;
-        let compared = std::panic::catch_unwind(AssertUnwindSafe(|| ledger.compare("n1", tree, &found)));
+        let found = until("a scan", LIMIT, async || scan_from_leader(cluster, tree).await).await;
+        let compared = std::panic::catch_unwind(AssertUnwindSafe(|| ledger.compare("the leader", tree, &found)));
         if compared.is_err() {
             return true;
         }
