@@ -9,14 +9,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::journal::format::MIN_SEGMENT_BYTES;
-use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
+use crate::journal::journal_test::{EMPTY, append, done, end_of, frames_after, small};
 use crate::journal::{Journal, JournalMode, JournalOptions};
-
-fn append(journal: &Journal, lengths: &[usize]) {
-    let (callback, outcome) = done();
-    journal.append(frames_after(end_of(journal), 1, lengths), callback).expect("append");
-    outcome.recv().expect("the callback runs").expect("durable");
-}
 
 #[test]
 fn new_segments_never_exceed_the_estimate() {
@@ -57,13 +51,13 @@ fn a_spare_is_prepared_only_once_it_fits() {
     let options = JournalOptions { segment_bytes: SEGMENT_BYTES, ..small(JournalMode::Inline) };
     let journal = Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, options).expect("create");
     sim.set_space_limit(Some(2 * SEGMENT_BYTES - 1));
-    append(&journal, &[10]);
+    append(&journal, 1, &[10]);
     let before = disk.snapshot();
     journal.set_short_of_space(true).expect("a missing spare is no error");
     assert_eq!((disk.snapshot() - before, journal.stats().spares), (Default::default(), 0));
 
     sim.set_space_limit(Some(2 * SEGMENT_BYTES));
-    append(&journal, &[10]);
+    append(&journal, 1, &[10]);
     journal.set_short_of_space(true).expect("there is space");
     assert_eq!(journal.stats().spares, 1);
 }
@@ -87,7 +81,7 @@ fn the_writer_gets_its_segment_whatever_the_disk_reports() {
         let disk = Arc::new(ReportsNoSpace(SimDisk::new(1)));
         let journal = Journal::create(disk, Path::new("/j"), EMPTY, small(mode)).expect("create");
         for _ in 0..200 {
-            append(&journal, &[40_000]);
+            append(&journal, 1, &[40_000]);
         }
         assert_eq!(journal.stats().segments, 200, "{mode:?}");
     }

@@ -56,7 +56,7 @@ pub(super) fn done() -> (Done, mpsc::Receiver<Result<(), StorageError>>) {
     (Box::new(move |outcome| sender.send(outcome).unwrap_or(())), receiver)
 }
 
-fn append(journal: &Journal, term: u64, lengths: &[usize]) -> Vec<Frame> {
+pub(super) fn append(journal: &Journal, term: u64, lengths: &[usize]) -> Vec<Frame> {
     let frames = frames_after(end_of(journal), term, lengths);
     let (callback, outcome) = done();
     journal.append(frames.clone(), callback).expect("append");
