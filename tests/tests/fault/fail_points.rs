@@ -16,8 +16,8 @@ const ROUNDS: usize = 15;
 const DAMAGED: &str = "`calamus check DIR` says what is damaged";
 
 /// Kills all nodes under load. Returns whether an acknowledged write is missing or a node finds its directory damaged.
-async fn loses_something(slow_syncs: &[(&str, &str)]) -> bool {
-    let setup = slow_syncs.iter().fold(setup(), |setup, (name, value)| setup.environment(name, value));
+async fn loses_something(mutants: &str) -> bool {
+    let setup = setup().environment(SLOW.0, SLOW.1).environment("CALAMUS_MUTANTS", mutants);
     let mut cluster = Cluster::start(setup).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 2_000)).await;
     load.reach(300, LOAD_LIMIT).await;
@@ -39,6 +39,11 @@ async fn loses_something(slow_syncs: &[(&str, &str)]) -> bool {
         let ledger = load.stop(LOAD_LIMIT).await;
         differs(&cluster, &ledger).await
     };
+    if mutants.is_empty() && !lost {
+        for node in 0..cluster.len() {
+            until("every node serves again", LIMIT, async || cluster.scan_from(node, DOCUMENTS).await.ok()).await;
+        }
+    }
     cluster.abandon();
     lost
 }
@@ -66,7 +71,7 @@ const SLOW: (&str, &str) = ("CALAMUS_DISK_SYNC_DELAY_MS", "150");
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledging_before_the_sync_is_found() {
     for round in 1..=ROUNDS {
-        if loses_something(&[SLOW, ("CALAMUS_MUTANTS", "acknowledge_before_sync")]).await {
+        if loses_something("acknowledge_before_sync").await {
             eprintln!("found in round {round} of {ROUNDS}");
             return;
         }
@@ -77,5 +82,5 @@ async fn acknowledging_before_the_sync_is_found() {
 /// The control test: without the injected bug, nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_fault_nothing_is_found() {
-    assert!(!loses_something(&[SLOW]).await, "something was lost");
+    assert!(!loses_something("").await, "something was lost");
 }
