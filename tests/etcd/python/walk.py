@@ -615,7 +615,9 @@ def auth(ctl: Etcdctl) -> None:
     root, ann = ctl.using("--user root:top"), ctl.using("--user ann:secret")
     failed = "etcdserver: authentication failed, invalid user ID or password"
     ctl.refuses("get private", "etcdserver: user name is empty")
-    ctl.using("--user ann:wrong").refuses("get shop/a", failed)
+    # etcdctl sends a password once per endpoint, each time to any node. Five wrong ones would make a node delay ann.
+    for node in ctl.nodes:
+        ctl.using("--user ann:wrong").at(node).refuses("get shop/a", failed)
     ctl.using("--user eve:wrong").refuses("get shop/a", failed)
     stays_within_prefix(ann)
     lease = root.grant(600)
@@ -625,7 +627,8 @@ def auth(ctl: Etcdctl) -> None:
     root.refuses("user delete root", "etcdserver: invalid auth management")
     root.refuses("user revoke-role root root", "etcdserver: invalid auth management")
     root.says("user passwd ann --interactive=false", "Password updated", typed="new\n")
-    ann.refuses("get shop/a", failed)
+    for node in ann.nodes:
+        ann.at(node).refuses("get shop/a", failed)
     ann = ctl.using("--user ann:new")
     ann.put("shop/a 2")
     root.run("role revoke-permission shop shop/ --prefix")
