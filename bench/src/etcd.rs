@@ -53,6 +53,7 @@ impl Etcd {
         let mut flags = vec![format!("--quota-backend-bytes={QUOTA_BYTES}")];
         flags.extend(snapshot_count.map(|count| format!("--snapshot-count={count}")));
         let cluster = calamus_harness::etcd::Etcd::start(Some(dir), count, flags).await?;
+        cluster.require_peer_release().await?;
         let etcd = Etcd { cluster, connections: RwLock::default() };
         etcd.refresh().await?;
         Ok(etcd)

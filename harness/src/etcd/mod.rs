@@ -13,7 +13,10 @@ use tempfile::TempDir;
 use crate::cluster::temporary_home;
 use crate::node::STATUS_TIMEOUT;
 use crate::ports::free_address;
-use crate::{Context, Node, Result, Wait, caught_up};
+use crate::{Context, Error, Node, Result, Wait, caught_up};
+
+/// The release of etcd that differential tests and published figures compare with.
+const PEER_RELEASE: &str = "3.6";
 
 /// A running cluster. Dropping it kills the members and removes their files.
 ///
@@ -40,6 +43,17 @@ impl Etcd {
         (0..count).try_for_each(|member| etcd.restart(member))?;
         etcd.redundant().await?;
         Ok(etcd)
+    }
+
+    /// Returns the members' version, and fails unless it is one of etcd 3.6.
+    pub async fn require_peer_release(&self) -> Result<String> {
+        let status = wire::status(self.members[0].channel()).await.context("etcd does not tell its version")?;
+        let version = status.version;
+        if !version.starts_with(&format!("{PEER_RELEASE}.")) {
+            let advice = "run this command by tests/go/with-etcd";
+            return Err(Error::new(format!("the etcd of the PATH is {version}, not {PEER_RELEASE}: {advice}")));
+        }
+        Ok(version)
     }
 
     fn next_member(&self) -> Result<Node> {

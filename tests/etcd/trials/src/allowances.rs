@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use anyhow::bail;
 
-use crate::api::{Answer, KeyValue, RangeResponse, Refusal, Request};
+use crate::api::{Answer, KeyValue, RangeResponse, Request};
 use crate::model::{Expected, Sorted, order};
 use crate::show::{brief, difference};
 
@@ -13,46 +13,23 @@ use crate::show::{brief, difference};
 pub enum Allowance {
     Ties,
     SeveralErrors,
-    SortOption,
-    DeletesAtCompaction,
-    EarlyProgress,
-    NegativeStart,
 }
 
-/// Each allowance, whether only an etcd before 3.6 gets it, and its reason.
-const ALL: [(Allowance, bool, &str); 6] = [
-    (Allowance::Ties, false, "keys that are equal in the sort target come in any order: etcd's sort is not stable"),
-    (Allowance::SeveralErrors, false, "a request with several faults may name any: etcd's versions differ in that"),
-    (Allowance::SortOption, true, "an unknown sort order is not refused"),
-    (
-        Allowance::DeletesAtCompaction,
-        true,
-        "a watch from the compacted revision loses its deletes (etcd #18089, #19179)",
-    ),
-    (Allowance::EarlyProgress, true, "progress overtakes events, or precedes the start (etcd #15220, #20221)"),
-    (Allowance::NegativeStart, true, "a watch from a negative revision is not refused, so it is not sent"),
+/// Each allowance, and its reason.
+const ALL: [(Allowance, &str); 2] = [
+    (Allowance::Ties, "keys that are equal in the sort target come in any order: etcd's sort is not stable"),
+    (Allowance::SeveralErrors, "a request with several faults may name any: etcd's versions differ in that"),
 ];
 
-/// The allowances of one server, and how often it has used each.
+/// How often one server has used each allowance.
 #[derive(Debug, Default)]
 pub struct Allowances {
-    old_etcd: bool,
     used: [u64; ALL.len()],
 }
 
 impl Allowances {
-    pub fn new(old_etcd: bool) -> Allowances {
-        Allowances { old_etcd, ..Allowances::default() }
-    }
-
-    pub fn has(&self, allowance: Allowance) -> bool {
-        self.old_etcd || !ALL[allowance as usize].1
-    }
-
-    /// Counts a use, if the server has the allowance.
-    pub fn grant(&mut self, allowance: Allowance) -> bool {
-        self.used[allowance as usize] += u64::from(self.has(allowance));
-        self.has(allowance)
+    fn count(&mut self, allowance: Allowance) {
+        self.used[allowance as usize] += 1;
     }
 
     /// Compares an answer with the model's, field by field.
@@ -60,20 +37,14 @@ impl Allowances {
         if got == expected.answer {
             return Ok(());
         }
-        if matches!(&got, Answer::Refused(refusal) if expected.refusals.contains(refusal))
-            && self.grant(Allowance::SeveralErrors)
-        {
-            return Ok(());
-        }
-        if expected.answer == Answer::Refused(Refusal::invalid("invalid sort option"))
-            && matches!(got, Answer::Range(_))
-            && self.grant(Allowance::SortOption)
-        {
+        if matches!(&got, Answer::Refused(refusal) if expected.refusals.contains(refusal)) {
+            self.count(Allowance::SeveralErrors);
             return Ok(());
         }
         let mut wanted = expected.answer.clone();
         for ((got, wanted), sorted) in got.ranges_mut().into_iter().zip(wanted.ranges_mut()).zip(&expected.ranges) {
-            if got.kvs != wanted.kvs && differs_in_ties(got, wanted, sorted) && self.grant(Allowance::Ties) {
+            if got.kvs != wanted.kvs && differs_in_ties(got, wanted, sorted) {
+                self.count(Allowance::Ties);
                 got.kvs.clone_from(&wanted.kvs);
             }
         }
@@ -97,10 +68,10 @@ fn differs_in_ties(got: &RangeResponse, wanted: &RangeResponse, sorted: &Sorted)
 
 impl Display for Allowances {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut held = ALL.iter().zip(self.used).filter(|((allowance, ..), _)| self.has(*allowance));
-        held.try_for_each(|((allowance, _, reason), used)| {
-            writeln!(out, "{used:>10}  allowance {allowance:?}: {reason}")
-        })
+        for ((allowance, reason), used) in ALL.iter().zip(self.used) {
+            writeln!(out, "{used:>10}  allowance {allowance:?}: {reason}")?;
+        }
+        Ok(())
     }
 }
 
@@ -108,11 +79,11 @@ impl Display for Allowances {
 mod tests {
     use super::*;
     use crate::api::range_request::{SortOrder, SortTarget};
-    use crate::api::{PutRequest, RangeRequest, Span, put};
+    use crate::api::{PutRequest, RangeRequest, Refusal, Span, put};
     use crate::model::Store;
 
     /// Whether the changed answer passes, in a store where `a` and `b` have version 1 and `c` has version 2.
-    fn passes(old_etcd: bool, request: &Request, change: impl FnOnce(&mut Answer)) -> bool {
+    fn passes(request: &Request, change: impl FnOnce(&mut Answer)) -> bool {
         let mut store = Store::default();
         for key in ["k/a", "k/b", "k/c", "k/c"] {
             store.apply(&Request::Put(put(key, "v")));
@@ -120,7 +91,7 @@ mod tests {
         let expected = store.apply(request);
         let mut got = expected.answer.clone();
         change(&mut got);
-        Allowances::new(old_etcd).check(request, &expected, got).is_ok()
+        Allowances::default().check(request, &expected, got).is_ok()
     }
 
     #[test]
@@ -132,7 +103,7 @@ mod tests {
     fn only_tied_keys_may_change_places() {
         let (sort_target, sort_order) = (SortTarget::Version.into(), SortOrder::Ascend.into());
         let request = Request::Range(RangeRequest { sort_target, sort_order, ..Span::prefix(b"k/").range() });
-        let with = |change: fn(&mut RangeResponse)| passes(true, &request, |got| change(got.ranges_mut().remove(0)));
+        let with = |change: fn(&mut RangeResponse)| passes(&request, |got| change(got.ranges_mut().remove(0)));
         assert!(with(|_| {}));
         assert!(with(|range| range.kvs.swap(0, 1)));
         assert!(!with(|range| range.kvs.swap(1, 2)));
@@ -147,16 +118,9 @@ mod tests {
     #[test]
     fn an_error_must_be_one_that_applies() {
         let request = Request::Put(PutRequest { lease: 9, ignore_value: true, ..put("missing", "") });
-        let with = |refusal| passes(false, &request, |got| *got = Answer::Refused(refusal));
+        let with = |refusal| passes(&request, |got| *got = Answer::Refused(refusal));
         assert!(with(Refusal::no_lease()) && with(Refusal::invalid("key not found")));
         assert!(!with(Refusal::compacted()));
         assert!(!with(Refusal { code: tonic::Code::Unknown, ..Refusal::no_lease() }));
-    }
-
-    #[test]
-    fn the_faults_of_an_old_etcd_are_allowed_to_no_other_server() {
-        let request = Request::Range(RangeRequest { sort_order: 7, ..Span::prefix(b"k/").range() });
-        let with = |old_etcd| passes(old_etcd, &request, |got| *got = Answer::Range(RangeResponse::default()));
-        assert!(with(true) && !with(false));
     }
 }

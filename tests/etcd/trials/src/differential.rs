@@ -13,7 +13,6 @@ use futures::future::try_join_all;
 use rand::Rng;
 use tonic::transport::Channel;
 
-use crate::allowances::{Allowance, Allowances};
 use crate::api::{self, *};
 use crate::generate::Generator;
 use crate::model::Store;
@@ -58,8 +57,9 @@ pub async fn run(binary: Option<&Path>, seed: u64, requests: u64) -> anyhow::Res
 
 impl Side {
     async fn new(servers: &Servers) -> anyhow::Result<Side> {
-        let ((name, old_etcd), channel) = (servers.identify().await?, servers.channels().remove(0));
-        let judge = Judge { allowances: Allowances::new(old_etcd), ..Judge::default() };
+        let name = servers.identify().await?;
+        let channel = servers.channels().remove(0);
+        let judge = Judge::default();
         Ok(Side { name, stream: Stream::open(channel.clone(), false), channel, ledger: Ledger::default(), judge })
     }
 
@@ -89,10 +89,7 @@ impl Side {
     }
 
     async fn watch(&mut self, store: &Store, request: &WatchCreateRequest) -> anyhow::Result<()> {
-        if request.start_revision < 0 && self.judge.allowances.grant(Allowance::NegativeStart) {
-            return Ok(());
-        }
-        self.ledger.create(store, &self.judge, request.clone(), true);
+        self.ledger.create(store, request.clone(), true);
         self.stream.create(request.clone());
         self.until(store, Ledger::is_answered).await
     }

@@ -16,7 +16,6 @@ use futures::future::try_join_all;
 use rand::Rng;
 use tonic::transport::Channel;
 
-use crate::allowances::Allowances;
 use crate::api::{self, *};
 use crate::generate::Generator;
 use crate::history::{Done, replay};
@@ -59,7 +58,7 @@ struct Trial {
 
 pub async fn run(binary: Option<&Path>, seed: u64, requests: u64, kill_every: u32) -> anyhow::Result<()> {
     let servers = Servers::start(binary, NODES).await?;
-    let (name, old_etcd) = servers.identify().await?;
+    let name = servers.identify().await?;
     let mut trial = Trial {
         channels: servers.channels(),
         servers,
@@ -67,8 +66,8 @@ pub async fn run(binary: Option<&Path>, seed: u64, requests: u64, kill_every: u3
         shown: [0; NODES],
         clients: (0..STREAMS).map(|node| Client { node, stream: None, ledger: Ledger::default() }).collect(),
         store: Store::default(),
-        generator: if old_etcd { Generator::new(seed).sparing_etcd() } else { Generator::new(seed) },
-        judge: Judge { allowances: Allowances::new(old_etcd), ..Judge::default() },
+        generator: if binary.is_some() { Generator::new(seed) } else { Generator::new(seed).sparing_etcd() },
+        judge: Judge::default(),
         sent: 0,
         removal_time: Duration::from_millis(30),
         losses: Vec::new(),
@@ -368,7 +367,7 @@ impl Trial {
     fn watch(&mut self, client: usize, request: WatchCreateRequest, current: bool) {
         self.connect(client);
         let Client { stream, ledger, .. } = &mut self.clients[client];
-        ledger.create(&self.store, &self.judge, request.clone(), current);
+        ledger.create(&self.store, request.clone(), current);
         stream.iter().for_each(|stream| stream.create(request.clone()));
     }
 

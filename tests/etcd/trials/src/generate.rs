@@ -33,7 +33,7 @@ impl Generator {
         Generator { rng: StdRng::seed_from_u64(seed), calm: false, leases: &LEASES, revisions_in_txn: true }
     }
 
-    /// Leaves out what makes the members of an old etcd diverge. They forget a negative lease id at a restart, and only the
+    /// Leaves out what made the members of etcd 3.4 diverge. They forget a negative lease id at a restart, and only the
     /// member that was asked fails a transaction for the revision of a range.
     pub fn sparing_etcd(self) -> Generator {
         Generator { leases: &LEASES[..LEASES.len() - 1], revisions_in_txn: false, ..self }

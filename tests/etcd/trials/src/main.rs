@@ -42,7 +42,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Send one random sequence to the `etcd` of the PATH and to Calamus, and compare all answers and events.
+    /// Send one random sequence to the etcd 3.6 of the PATH and to Calamus, and compare all answers and events.
     Differential {
         #[command(flatten)]
         common: Common,

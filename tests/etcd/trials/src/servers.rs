@@ -8,7 +8,7 @@ use calamus_harness::{Cluster, Node, Plan, Wait, in_time};
 use tonic::transport::Channel;
 
 use crate::api::maintenance_client::MaintenanceClient;
-use crate::api::{self, Answer, HashKvRequest, Request, StatusRequest};
+use crate::api::{self, Answer, HashKvRequest, Request};
 
 pub enum Servers {
     Calamus(Box<Cluster>),
@@ -36,12 +36,10 @@ impl Servers {
         self.nodes().iter().map(Node::channel).collect()
     }
 
-    /// The name and version, and whether it is an etcd before 3.6.
-    pub async fn identify(&self) -> anyhow::Result<(String, bool)> {
-        let Servers::Etcd(etcd) = self else { return Ok(("Calamus".to_owned(), false)) };
-        let status = in_time(MaintenanceClient::new(etcd.members[0].channel()).status(StatusRequest {})).await?;
-        let version = status.into_inner().version;
-        Ok((format!("etcd {version}"), version.starts_with("3.4.") || version.starts_with("3.5.")))
+    /// The name and version. Fails for an etcd that is not the peer's release, which the model follows.
+    pub async fn identify(&self) -> anyhow::Result<String> {
+        let Servers::Etcd(etcd) = self else { return Ok("Calamus".to_owned()) };
+        Ok(format!("etcd {}", etcd.require_peer_release().await?))
     }
 
     /// Waits until all nodes serve and have caught up, and returns the leader.

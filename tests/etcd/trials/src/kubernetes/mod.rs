@@ -51,8 +51,6 @@ pub struct Size {
 /// What all tasks share.
 struct World {
     channels: Vec<Channel>,
-    /// An etcd before 3.6 sends progress too early.
-    trusts_progress: bool,
     /// No etcd before 3.7 has `RangeStream`.
     streams_ranges: bool,
     digests: Digests,
@@ -87,10 +85,9 @@ impl World {
 
 pub async fn run(binary: Option<&Path>, seed: u64, size: Size) -> anyhow::Result<()> {
     let mut servers = Servers::start(binary, 3).await?;
-    let (name, old_etcd) = servers.identify().await?;
+    let name = servers.identify().await?;
     let world = Arc::new(World {
         channels: servers.channels(),
-        trusts_progress: !old_etcd,
         streams_ranges: binary.is_some(),
         digests: Digests::default(),
         counts: Mutex::default(),
@@ -141,8 +138,7 @@ async fn trial(servers: &mut Servers, world: &Arc<World>, seed: u64, size: Size)
         let Answer::Put(last) = answer else { bail!("a put gave {answer:?}") };
         let list = readers::list(world, 0).await?;
         list.check_holds(&objects).context("the last list differs from what the writers were told")?;
-        let newest_object = list.objects.values().map(|object| object.mod_revision).max().unwrap_or(0);
-        world.last.send_replace(Some(if world.trusts_progress { revision_of(last.header) } else { newest_object }));
+        world.last.send_replace(Some(revision_of(last.header)));
         anyhow::Ok(list)
     };
     let late = async {

@@ -157,7 +157,7 @@ async fn follow(world: &World, node: usize, cache: &mut Cache) -> anyhow::Result
     stream.create(WatchCreateRequest { start_revision: cache.revision + 1, ..request });
     let mut asked = Instant::now();
     while world.last.borrow().is_none_or(|last| cache.revision < last) {
-        if world.trusts_progress && asked.elapsed() >= ASK_EVERY {
+        if asked.elapsed() >= ASK_EVERY {
             stream.ask_for_progress();
             asked = Instant::now();
         }
@@ -177,7 +177,7 @@ async fn follow(world: &World, node: usize, cache: &mut Cache) -> anyhow::Result
             if !cache.apply(&world.digests, &response.events, compactable)? {
                 return Ok(End::Compacted);
             }
-        } else if !response.created && world.trusts_progress {
+        } else if !response.created {
             world.count("progress answers", 1);
             cache.reach(&world.digests, revision_of(response.header)).context("progress")?;
         }

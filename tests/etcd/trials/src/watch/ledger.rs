@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 
-use crate::allowances::{Allowance, Allowances};
+use crate::allowances::Allowances;
 use crate::api::*;
 use crate::model::Store;
 use crate::show::{Counts, brief, difference};
@@ -29,8 +29,6 @@ struct Watcher {
     known_revision: i64,
     /// The node knew of this compaction when it got the request.
     known_compacted: i64,
-    /// The revision whose deletes an old etcd may have lost.
-    blind: Option<i64>,
     fragments: Vec<Event>,
     cancelling: bool,
 }
@@ -55,15 +53,13 @@ fn revision(event: &Event) -> i64 {
 
 impl Ledger {
     /// Notes a request. `current` says that the node has all of the model's history.
-    pub fn create(&mut self, store: &Store, judge: &Judge, request: WatchCreateRequest, current: bool) {
+    pub fn create(&mut self, store: &Store, request: WatchCreateRequest, current: bool) {
         let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
-        let at_compaction = request.start_revision == store.compacted();
         self.pending.push_back(Watcher {
             span: Span::new(&key, &request.range_end),
             next: request.start_revision,
             known_revision: if current { store.revision() } else { 1 },
             known_compacted: if current { store.compacted() } else { -1 },
-            blind: (at_compaction && judge.allowances.has(Allowance::DeletesAtCompaction)).then(|| store.compacted()),
             fragments: Vec::new(),
             cancelling: false,
             request,
@@ -141,7 +137,7 @@ impl Ledger {
             ensure!(response.events.is_empty() && !response.canceled, "the response names no watcher");
             judge.counts.add("progress answers", 1);
             self.progress = self.progress.max(at);
-            return self.watchers.values_mut().try_for_each(|watcher| watcher.progress(store, judge, at));
+            return self.watchers.values_mut().try_for_each(|watcher| watcher.progress(store, at));
         }
         if response.canceled && self.compacted.remove(&id) {
             return Ok(());
@@ -170,7 +166,7 @@ impl Ledger {
         if response.events.is_empty() {
             ensure!(watcher.request.progress_notify, "the watcher did not ask for progress");
             judge.counts.add("progress notices", 1);
-            return watcher.progress(store, judge, at);
+            return watcher.progress(store, at);
         }
         watcher.events(store, judge, response)
     }
@@ -224,27 +220,18 @@ impl Watcher {
             && event.kv.as_ref().is_some_and(|pair| self.span.contains(&pair.key))
     }
 
-    fn may_lose(&self, event: &Event) -> bool {
-        event.r#type() == EventType::Delete && self.blind == Some(revision(event))
-    }
-
     fn owed<'a>(&self, store: &'a Store, last: i64) -> impl Iterator<Item = &'a Event> {
-        store.events(self.next, last).filter(|event| self.wants(event) && !self.may_lose(event))
+        store.events(self.next, last).filter(|event| self.wants(event))
     }
 
-    fn progress(&mut self, store: &Store, judge: &mut Judge, at: i64) -> anyhow::Result<()> {
-        let fault = if let Some(event) = self.owed(store, at).next() {
-            format!("progress overtook {}", brief(event))
-        } else if at < self.next - 1 || self.is_too_old() {
-            format!("progress for a watcher that is at revision {}", self.next)
-        } else {
-            // An old etcd may yet send the events that it could have lost.
-            if !judge.allowances.has(Allowance::EarlyProgress) {
-                self.next = at + 1;
-            }
-            return Ok(());
-        };
-        ensure!(judge.allowances.grant(Allowance::EarlyProgress), "{fault}, watching {}", brief(&self.request));
+    fn progress(&mut self, store: &Store, at: i64) -> anyhow::Result<()> {
+        if let Some(event) = self.owed(store, at).next() {
+            bail!("progress overtook {}, watching {}", brief(event), brief(&self.request));
+        }
+        if at < self.next - 1 || self.is_too_old() {
+            bail!("progress for a watcher that is at revision {}, watching {}", self.next, brief(&self.request));
+        }
+        self.next = at + 1;
         Ok(())
     }
 
@@ -256,16 +243,9 @@ impl Watcher {
             judge.counts.add("fragments", 1);
             return Ok(());
         }
-        let mut got = std::mem::take(&mut self.fragments);
+        let got = std::mem::take(&mut self.fragments);
         let last = got.last().map_or(0, revision);
         ensure!(last <= revision_of(response.header), "an event is newer than the header");
-        if let Some(blind) = self.blind.filter(|blind| self.next <= *blind) {
-            let all = store.events(blind, blind).filter(|event| self.wants(event) && self.may_lose(event)).count();
-            if got.iter().filter(|event| self.may_lose(event)).count() < all {
-                judge.allowances.grant(Allowance::DeletesAtCompaction);
-            }
-            got.retain(|event| !self.may_lose(event));
-        }
         let mut expected: Vec<Event> = self.owed(store, last).cloned().collect();
         for (expected, got) in expected.iter_mut().zip(&got) {
             // The previous pair is gone if the revision before the event is compacted. A later compaction may come first.

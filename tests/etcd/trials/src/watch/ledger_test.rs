@@ -42,7 +42,7 @@ fn compacted(compact_revision: i64) -> WatchResponse {
 fn passes(compacted: Option<i64>, start_revision: i64, responses: &[WatchResponse]) -> bool {
     let (store, mut judge, mut ledger) = (store(compacted), Judge::default(), Ledger::default());
     let request = WatchCreateRequest { range_end: "\0".into(), start_revision, prev_kv: true, ..Default::default() };
-    ledger.create(&store, &judge, request, true);
+    ledger.create(&store, request, true);
     ledger.receive(&store, &mut judge, &WatchResponse { created: true, ..response() }).unwrap();
     responses.iter().all(|response| ledger.receive(&store, &mut judge, response).is_ok())
         && ledger.is_all_served(&store)
