@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::{env, fs};
 
 use prost::Message;
+use tonic_prost_build::{Builder, FileDescriptorSet};
 
 const FILES: [&str; 9] = [
     "calamus/v1/kv.proto",
@@ -47,8 +48,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // For the reflection service.
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let builder = tonic_prost_build::configure().bytes(".").skip_debug(SECRETS);
-    builder.codec_path("crate::codec::FittedCodec").compile_fds(descriptors)?;
+    generator(&descriptors).skip_debug(SECRETS).compile_fds(descriptors)?;
 
     for (file, call, request) in ADDED_CALLS {
         let code = with_default_body(fs::read_to_string(out.join(file))?, call, request);
@@ -59,9 +59,27 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let descriptors =
             protox::Compiler::new(["."])?.include_imports(true).open_files(ETCD_FILES)?.file_descriptor_set();
         fs::write(out.join("etcd-descriptors.bin"), descriptors.encode_to_vec())?;
-        tonic_prost_build::configure().bytes(".").codec_path("crate::codec::FittedCodec").compile_fds(descriptors)?;
+        generator(&descriptors).compile_fds(descriptors)?;
     }
     Ok(())
+}
+
+/// Configures the generator. Each type that is not frozen becomes `non_exhaustive`, with the types nested in it, so
+/// that it can grow without a break.
+fn generator(descriptors: &FileDescriptorSet) -> Builder {
+    let frozen: Vec<&str> = include_str!("frozen.txt").lines().collect();
+    let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::FittedCodec");
+    for file in &descriptors.file {
+        let messages = file.message_type.iter().map(|message| message.name());
+        let enums = file.enum_type.iter().map(|enumeration| enumeration.name());
+        for name in messages.chain(enums) {
+            let path = format!(".{}.{name}", file.package());
+            if !frozen.contains(&path.as_str()) {
+                builder = builder.type_attribute(path, "#[non_exhaustive]");
+            }
+        }
+    }
+    builder
 }
 
 /// Makes a method of a service trait optional. A response stream becomes a `BoxStream`, because an associated type

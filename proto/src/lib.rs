@@ -1,9 +1,9 @@
 //! The gRPC messages and services of Calamus, generated from `proto/calamus/`. Applications use `calamus-client`.
 //!
 //! # Compatibility
-//! RPCs and field numbers never change, but messages gain fields and enums gain values. Build a message with
-//! `..Default::default()`, and end a pattern with `..` and a match with `_`. A method that is added to a service trait
-//! has a default body that returns `UNIMPLEMENTED`.
+//! RPCs and field numbers never change. A type that is marked `non_exhaustive` may gain fields or cases: begin with its
+//! `default()`, and assign the fields. All other types never change. A method that is added to a service trait has a
+//! default body that returns `UNIMPLEMENTED`.
 //!
 //! ```
 //! let request = calamus_proto::v1::GetRequest { tree: "birds".into(), key: "wren".into(), ..Default::default() };
