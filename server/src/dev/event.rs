@@ -94,6 +94,10 @@ fn hints(layout: &Layout) -> String {
         text +=
             &format!("Or with any client of etcd:\n  etcdctl{tls} --endpoints {endpoints} put hello 'good morning'\n");
     }
+    if let Some(first) = layout.nodes.first() {
+        let scheme = if layout.certs().is_some() { "https" } else { "http" };
+        text += &format!("Or open the console in a browser:\n  {scheme}://{}/\n", first.address);
+    }
     if let [first, _, _, ..] = &layout.nodes[..] {
         let pid_file = shell_path(&layout.node_dir(&first.name).join(crate::serve::PID_FILE));
         text += &format!("Then kill a node and repeat the commands:\n  kill -9 $(cat {pid_file})\n");
