@@ -15,6 +15,12 @@
 //! timeout, when openraft starts a new attempt anyway. Syncs that take more than half of that need longer election
 //! timeouts.
 //!
+//! A node that has voted for another candidate, or has learned of one, waits for that attempt in the same way. The
+//! candidate needs another sync before it can tell the voters that it leads. A voter that campaigned in that gap would
+//! depose it before its first entry spreads, and two nodes can do that to each other for ever, if a third with a shorter
+//! log grants their pre-votes. This wait has no minimum, so that fast disks keep their fast failover. It doubles with each
+//! term that fails, because the candidate's disk may be slower than this node's.
+//!
 //! No attempt starts while this node saves a vote. The core is blocked then, so the new attempt would wait in its queue
 //! and abort the current one right after the save. With three nodes and 350 ms syncs, failover takes 1.8 s, against 2.5
 //! s with a fixed 500 ms per attempt.
@@ -36,6 +42,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
+use super::elections::SAVES_PER_ELECTION;
 use crate::raft::core::Core;
 use crate::raft::peers::{Lane, Peers};
 use crate::raft::vote_saves::VoteSaves;
@@ -55,8 +62,6 @@ const ASK_PAUSE: Duration = Duration::from_millis(10);
 const STAGGER: Duration = Duration::from_millis(15);
 /// The timeout of an attempt on fast disks.
 const CANDIDACY_LIMIT: Duration = Duration::from_millis(500);
-/// The timeout of an attempt on slow disks, as a multiple of the longest vote save.
-const CANDIDACY_SAVES: u32 = 4;
 const ELECTION_ROUNDS: usize = 8;
 const ELECTION_PAUSE: Duration = Duration::from_millis(40);
 /// A transfer target that matches no node, because raft ids are never 0.
@@ -170,9 +175,9 @@ async fn campaign(core: &Core, vote: &RaftVote) {
             return;
         }
         // Read the limit before the vote. If a save finishes in between, the metrics already show its vote.
-        let limit = candidacy_limit(&core.config.election_timeout, &core.vote_saves);
+        let limits = Limits::new(&core.config.election_timeout, &core.vote_saves, core.failed_terms.count());
         let metrics = core.metrics();
-        if candidacy.may_campaign(&metrics.vote, metrics.id, Instant::now(), limit) {
+        if candidacy.may_campaign(&metrics.vote, metrics.id, Instant::now(), limits) {
             attempts += 1;
             if core.raft.trigger().elect(true).await.is_err() {
                 return;
@@ -183,31 +188,45 @@ async fn campaign(core: &Core, vote: &RaftVote) {
     }
 }
 
-/// The timeout of an attempt, or `None` (no timeout) while a vote is being saved.
-fn candidacy_limit(election: &Range<Duration>, saves: &VoteSaves) -> Option<Duration> {
-    let slow = saves.longest().saturating_mul(CANDIDACY_SAVES).min(election.end);
-    (!saves.is_saving()).then(|| election.start.min(CANDIDACY_LIMIT).max(slow))
+/// How long an attempt may take before this node starts a new one.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// For an attempt of this node.
+    own: Duration,
+    /// For an attempt of another node.
+    other: Duration,
 }
 
-/// The term of this node's current attempt, and when it was first observed.
+impl Limits {
+    /// Returns `None` while a vote is being saved: no attempt may start then.
+    fn new(election: &Range<Duration>, saves: &VoteSaves, failed_terms: u32) -> Option<Self> {
+        let for_syncs = saves.longest().saturating_mul(SAVES_PER_ELECTION);
+        // One failed term is an ordinary collision.
+        let doublings = 2_u32.saturating_pow(failed_terms);
+        let backoff = if failed_terms > 1 { ELECTION_PAUSE.saturating_mul(doublings) } else { Duration::ZERO };
+        let other = for_syncs.max(backoff).min(election.end);
+        let own = election.start.min(CANDIDACY_LIMIT).max(other);
+        (!saves.is_saving()).then_some(Self { own, other })
+    }
+}
+
+/// The vote of the current attempt, and when it was first observed.
 #[derive(Default)]
-struct Candidacy(Option<(u64, Instant)>);
+struct Candidacy(Option<(RaftVote, Instant)>);
 
 impl Candidacy {
-    /// Whether a new attempt may start. It may not if `limit` is `None` or the current attempt is younger than `limit`.
-    fn may_campaign(&mut self, vote: &RaftVote, id: u64, now: Instant, limit: Option<Duration>) -> bool {
-        let Some(limit) = limit else { return false };
-        if vote.committed || vote.leader_id.voted_for != id {
+    /// Whether node `id` may start a new attempt. It may not without `limits`, or while the current attempt is younger
+    /// than its limit.
+    fn may_campaign(&mut self, vote: &RaftVote, id: u64, now: Instant, limits: Option<Limits>) -> bool {
+        let Some(limits) = limits else { return false };
+        if vote.committed {
             self.0 = None;
             return true;
         }
-        match self.0 {
-            Some((term, since)) if term == vote.leader_id.term => now - since >= limit,
-            _ => {
-                self.0 = Some((vote.leader_id.term, now));
-                false
-            }
-        }
+        let since = self.0.filter(|(known, _)| known == vote).map_or(now, |(_, since)| since);
+        self.0 = Some((*vote, since));
+        let limit = if vote.leader_id.voted_for == id { limits.own } else { limits.other };
+        now - since >= limit
     }
 }
 
@@ -289,9 +308,9 @@ mod tests {
     #[test]
     fn an_attempt_is_not_restarted_before_its_timeout() {
         let (mut candidacy, start) = (Candidacy::default(), Instant::now());
-        let limit = Some(Duration::from_millis(500));
+        let limits = Some(Limits { own: Duration::from_millis(500), other: Duration::ZERO });
         let mut may =
-            |vote: &RaftVote, millis| candidacy.may_campaign(vote, 7, start + Duration::from_millis(millis), limit);
+            |vote: &RaftVote, millis| candidacy.may_campaign(vote, 7, start + Duration::from_millis(millis), limits);
         assert!(may(&vote(4, 3), 0), "a vote for another node");
         assert!(!may(&vote(5, 7), 40), "a new attempt of this node");
         assert!(!may(&vote(5, 7), 539));
@@ -307,7 +326,7 @@ mod tests {
         let limit = |election: Range<u64>, save| {
             let saves = VoteSaves::default();
             saves.note(millis(save));
-            candidacy_limit(&(millis(election.start)..millis(election.end)), &saves).expect("no save is in progress")
+            Limits::new(&(millis(election.start)..millis(election.end)), &saves, 0).expect("no save is in progress").own
         };
         assert_eq!(limit(500..1000, 1), millis(500));
         assert_eq!(limit(500..1000, 125), millis(500));
@@ -318,12 +337,27 @@ mod tests {
         assert_eq!(limit(100..200, 20), millis(100));
     }
 
+    /// With syncs of 150 ms, the winner tells its voters 150 ms after their vote, and they need as long to save that.
+    #[test]
+    fn a_voter_lets_its_candidate_finish() {
+        let millis = Duration::from_millis;
+        let first_attempt = |save, failed_terms| {
+            let (saves, mut candidacy, start) = (VoteSaves::default(), Candidacy::default(), Instant::now());
+            saves.note(millis(save));
+            let limits = Limits::new(&(millis(500)..millis(1000)), &saves, failed_terms);
+            (0..).find(|after| candidacy.may_campaign(&vote(5, 3), 7, start + millis(*after), limits)).unwrap()
+        };
+        assert_eq!(first_attempt(150, 0), 600);
+        assert_eq!(first_attempt(1, 0), 4, "fast disks do not wait");
+        assert_eq!([1, 2, 3, 4, 40].map(|failed| first_attempt(1, failed)), [4, 160, 320, 640, 1000]);
+    }
+
     #[test]
     fn no_attempt_starts_while_a_vote_is_saved() {
         let (saves, election) = (VoteSaves::default(), Duration::from_millis(500)..Duration::from_millis(1000));
         let (mut candidacy, start) = (Candidacy::default(), Instant::now());
         let hour = Duration::from_secs(3600);
-        let mut may = |vote: &RaftVote, now| candidacy.may_campaign(vote, 7, now, candidacy_limit(&election, &saves));
+        let mut may = |vote: &RaftVote, now| candidacy.may_campaign(vote, 7, now, Limits::new(&election, &saves, 0));
         assert!(may(&vote(4, 3), start), "a vote for another node");
         let saving = saves.begin();
         assert!(!may(&vote(4, 3), start + hour), "the metrics show the old vote during the save");

@@ -5,6 +5,7 @@
 //! | `leadership` | confirms, publishes and transfers leadership |
 //! | [`membership`] | adds, promotes, replaces and removes members |
 //! | `failover` | starts an election as soon as the leader's process is gone |
+//! | `elections` | says why elections keep failing |
 //! | `watchdog` | reacts to a hung, failed or full disk |
 //! | `trimming` | purges the log after checkpoints |
 //! | `repair` | fetches damaged pages and frames from peers |
@@ -13,6 +14,7 @@
 //! | `introduce` | checks at startup that the directory was not rolled back |
 
 pub(crate) mod discovery;
+pub(crate) mod elections;
 pub(crate) mod failover;
 pub(crate) mod introduce;
 pub(crate) mod leadership;

@@ -119,6 +119,7 @@ impl Node {
         tasks.spawn(watchdog::run(engine.clone(), core.clone()));
         tasks.spawn(leadership::silence_without_quorum(core.clone()));
         tasks.spawn(failover::run(core.clone()));
+        tasks.spawn(crate::cluster::elections::run(core.clone()));
         tasks.spawn(discovery::run(core.clone()));
         tasks.spawn(repair::run(engine.clone(), core.clone()));
 

@@ -6,6 +6,7 @@
 //! - A leader's message must carry that leader's own vote.
 //! - The term must be plausible, because an adopted vote is permanent.
 //! - Every frame must pass the [`ChainCheck`].
+//! - No entry may contradict one that this node has applied; see `raft::lost_writes`.
 //! - Records must fit on the disk, because a journal error would stop the node. The service accepts the frames that fit
 //!   and then ends the stream with `RESOURCE_EXHAUSTED`. The leader retries after a pause. Blank and membership entries
 //!   always fit and are always accepted, so that a new leader can commit its first entry.
@@ -14,7 +15,7 @@
 
 use std::sync::Arc;
 
-use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId};
+use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId, Term};
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
@@ -40,6 +41,7 @@ use crate::consensus::ReadIndexError;
 use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
+use crate::raft::lost_writes;
 use crate::raft::space::number_of;
 use crate::types::{self, Entry, RaftVote, TypeConfig};
 
@@ -132,6 +134,8 @@ impl RaftService {
         if newest.is_some_and(|term| term > vote.leader_id.term) {
             return Err(Status::data_loss(format!("the leader of vote {vote} sends an entry of a later term")));
         }
+        let log_ids = previous.into_iter().chain(frames.iter().map(Frame::log_id));
+        lost_writes::check(&self.engine, &self.core, Term(vote.leader_id.term), log_ids)?;
         let entries = frames.into_iter().map(|frame| {
             let log_id = frame.log_id();
             Entry::from_frame(frame).map_err(|error| Status::data_loss(format!("frame {log_id}: {error}")))

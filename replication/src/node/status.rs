@@ -128,6 +128,9 @@ fn state_text(node: &Node, role: Role, failed: Option<String>, waits_for: Option
         let of = if total == 0 { String::new() } else { format!(" of about {}", total >> 20) };
         return format!("seeding from {from}, {}{of} MiB received", received >> 20);
     }
+    if let Some(why) = crate::cluster::elections::trouble(node.core()) {
+        return why;
+    }
     match (role, node.core().leader()) {
         (Role::Outside, _) => "waiting to be added".to_owned(),
         (_, None) => "no leader known".to_owned(),

@@ -32,6 +32,7 @@ use super::peers::Peers;
 use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason};
 use super::vote_saves::VoteSaves;
+use crate::cluster::elections::FailedTerms;
 use crate::consensus::{Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError};
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::openraft_gaps::read_index::{Deposed, Rounds, Witness};
@@ -80,6 +81,7 @@ pub struct CoreState {
     pub(crate) seed_holds: SeedHolds,
     pub(crate) commit_notes: CommitNotes,
     pub(crate) vote_saves: VoteSaves,
+    pub(crate) failed_terms: FailedTerms,
     rounds: Arc<Rounds<Peers>>,
     pub(crate) peers: Arc<Peers>,
     /// Set once this node has learned that it is no longer a member.
@@ -162,6 +164,7 @@ impl Core {
             seed_holds: holds,
             commit_notes: notes,
             vote_saves,
+            failed_terms: FailedTerms::default(),
             membership_lock: tokio::sync::Mutex::default(),
             rounds: Arc::new(Rounds::new(identity.raft_id.0, Arc::clone(&peers), config.election_timeout.start)),
             config,

@@ -9,6 +9,7 @@
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
+//! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
 //! | `freshness`, `vote_saves` | timing: the staleness of this node, and the latency of saving a vote |
 //!
 //! # Network rules
@@ -28,6 +29,7 @@ pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;
 pub(crate) mod log_store;
+pub(crate) mod lost_writes;
 pub mod peers;
 pub(crate) mod promises;
 pub(crate) mod questions;

@@ -2,7 +2,9 @@
 
 mod cluster;
 mod disk;
+mod elections;
 mod full_disk;
+mod lost_writes;
 mod membership;
 mod questions;
 mod refusals;
