@@ -159,6 +159,12 @@ pub trait DiskFile: Send + Sync + 'static {
         self.write_zeros(offset, length)
     }
 
+    /// The bytes of disk that the file takes, without its holes. `None` if this disk has no sparse files, so that
+    /// [`Self::set_len`] takes space for the whole length.
+    fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
+        Ok(None)
+    }
+
     /// Fills `buffer`, or reports that the file ends too early.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let got = self.read_at(buffer, offset)?;

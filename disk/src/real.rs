@@ -265,6 +265,13 @@ impl DiskFile for RealFile {
         Ok(self.file.metadata().map_err(|error| self.failed(0, "stat", &error))?.len())
     }
 
+    fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
+        /// The unit of `st_blocks`, on every file system.
+        const STAT_BLOCK_BYTES: u64 = 512;
+        let metadata = self.file.metadata().map_err(|error| self.failed(0, "stat", &error))?;
+        Ok(Some(std::os::unix::fs::MetadataExt::blocks(&metadata) * STAT_BLOCK_BYTES))
+    }
+
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
         self.file.set_len(length).map_err(|error| self.failed(length, "set length", &error))
     }

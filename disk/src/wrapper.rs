@@ -69,6 +69,7 @@ pub trait FileInFront: Send + Sync + 'static {
         fn sync_data() -> Result<()>;
         fn set_len(length: u64) -> Result<()>;
         fn punch(offset: u64, length: u64) -> Result<()>;
+        fn allocated_bytes() -> Result<Option<u64>>;
     }
 
     /// Calls [`Self::write_at`] for each folio.
@@ -103,5 +104,6 @@ impl<F: FileInFront> DiskFile for F {
         fn punch(offset: u64, length: u64) -> Result<()>;
         fn write_zeros(offset: u64, length: u64) -> Result<()>;
         fn allocate(offset: u64, length: u64) -> Result<()>;
+        fn allocated_bytes() -> Result<Option<u64>>;
     }
 }

@@ -148,6 +148,12 @@ pub trait Consensus: Send + Sync + 'static {
     /// The last known space level of the best quorum that includes this node. Does not access the disk.
     fn quorum_space(&self) -> QuorumSpace;
 
+    /// The size of the largest frame that enough other nodes have space for to complete a quorum, in bytes, as last
+    /// known. Does not access the disk.
+    fn quorum_frame_limit(&self) -> u64 {
+        u64::MAX
+    }
+
     /// How long a recent entry took to become durable on this node, if it has. Only for the log of slow writes.
     fn sync_time(&self, _log_id: LogId) -> Option<std::time::Duration> {
         None

@@ -60,7 +60,8 @@ impl LosingDisk {
     }
 
     /// Limits the total future growth of files; exceeding it fails with `StorageFull`. Removing or truncating files
-    /// frees space again. `None` removes the limit.
+    /// frees space again. A file takes space up to its last written byte, so a hole at its end takes none. `None` removes
+    /// the limit.
     pub fn set_space_limit(&self, bytes: Option<u64>) {
         self.shared.injected.lock().space_left = bytes;
     }
@@ -111,8 +112,8 @@ impl LosingDisk {
         }
         let file = RealDisk::open_file(path, OpenMode::Read)?;
         let overlay = self.shared.overlays.lock().remove(&file.identity()?);
-        let length = overlay.map_or_else(|| file.len(), |overlay| Ok(overlay.lock().length()))?;
-        self.shared.give_back(length);
+        let taken = overlay.map_or_else(|| taken_by(&file), |overlay| Ok(overlay.lock().taken))?;
+        self.shared.give_back(taken);
         Ok(())
     }
 
@@ -127,6 +128,11 @@ impl LosingDisk {
     }
 }
 
+/// The bytes that a real file counts for against the space limit.
+fn taken_by(file: &RealFile) -> Result<u64, StorageError> {
+    Ok(file.allocated_bytes()?.unwrap_or(u64::MAX).min(file.len()?))
+}
+
 impl LosingState {
     fn give_back(&self, bytes: u64) {
         if let Some(left) = &mut self.injected.lock().space_left {
@@ -134,7 +140,7 @@ impl LosingState {
         }
     }
 
-    /// Accounts for a change of length against the space limit.
+    /// Accounts for a change of the space that a file takes against the space limit.
     fn resize(&self, path: &Path, from: u64, to: u64) -> Result<(), StorageError> {
         if to <= from {
             self.give_back(from - to);
@@ -189,11 +195,11 @@ impl DiskInFront for LosingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
         let real = RealDisk::open_file(path, mode)?;
         let identity = real.identity()?;
-        let length = real.len()?;
+        let fresh = Overlay { taken: taken_by(&real)?, ..Overlay::new(real.len()?) };
         let mut overlays = self.shared.overlays.lock();
         // Drops the clean overlays of closed files.
         overlays.retain(|_, overlay| Arc::strong_count(overlay) > 1 || !overlay.lock().is_clean());
-        let overlay = overlays.entry(identity).or_insert_with(|| Arc::new(Mutex::new(Overlay::new(length)))).clone();
+        let overlay = overlays.entry(identity).or_insert_with(|| Arc::new(Mutex::new(fresh))).clone();
         Ok(Arc::new(LosingFile { real, overlay, writable: mode != OpenMode::Read, shared: self.shared.clone() }))
     }
 
@@ -248,8 +254,9 @@ impl DiskFile for LosingFile {
         self.check_writable()?;
         let mut overlay = self.overlay.lock();
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
-        let length = overlay.length();
-        self.shared.resize(self.path(), length, length.max(offset + bytes))?;
+        let taken = overlay.taken.max(offset + bytes);
+        self.shared.resize(self.path(), overlay.taken, taken)?;
+        overlay.taken = taken;
         let mut at = offset;
         for part in parts {
             overlay.write(&self.real, part, at)?;
@@ -275,10 +282,16 @@ impl DiskFile for LosingFile {
         Ok(self.overlay.lock().length())
     }
 
+    fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
+        Ok(Some(self.overlay.lock().taken))
+    }
+
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
         self.check_writable()?;
         let mut overlay = self.overlay.lock();
-        self.shared.resize(self.path(), overlay.length(), length)?;
+        let taken = overlay.taken.min(length);
+        self.shared.resize(self.path(), overlay.taken, taken)?;
+        overlay.taken = taken;
         overlay.set_len(&self.real, length)
     }
 
@@ -304,6 +317,8 @@ pub(super) struct Overlay {
     abandoned: BTreeMap<u64, Option<BlockBytes>>,
     /// The length with all changes.
     length: u64,
+    /// The bytes that count against the space limit.
+    taken: u64,
     /// The real file's length.
     real_length: u64,
     /// The lowest length since the last sync. Real bytes beyond it were truncated and read as zeros.
@@ -313,7 +328,7 @@ pub(super) struct Overlay {
 impl Overlay {
     pub fn new(real_length: u64) -> Self {
         let (blocks, abandoned) = (BTreeMap::new(), BTreeMap::new());
-        Self { blocks, abandoned, length: real_length, real_length, real_valid: real_length }
+        Self { blocks, abandoned, length: real_length, taken: real_length, real_length, real_valid: real_length }
     }
 
     pub fn length(&self) -> u64 {

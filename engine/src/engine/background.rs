@@ -13,8 +13,8 @@ use parking_lot::{Condvar, Mutex};
 use super::checkpoint::Speed;
 use super::log::journal_distance;
 use super::{Core, scrub};
-use crate::space::SpaceLevel;
 use crate::space::retry::Shortage;
+use crate::space::sizes::LEAST_CHECKPOINT_BYTES;
 use crate::store::Store;
 
 /// The delay before a checkpoint that ran out of space is retried.
@@ -154,7 +154,7 @@ fn checkpoint_when_due(core: &Core) {
     while core.bell.wait(if core.needs_polling() { POLL_INTERVAL } else { Duration::MAX }) {
         tend_space(core);
         while core.checkpoint_due(&core.store()) {
-            let speed = if core.is_short_of_space(&core.store()) { Speed::Full } else { Speed::Spread };
+            let speed = if core.wants_room(&core.store()) { Speed::Full } else { Speed::Spread };
             match core.checkpoint_at(speed) {
                 Ok(_) => {
                     if std::mem::take(&mut short) {
@@ -184,12 +184,15 @@ fn checkpoint_when_due(core: &Core) {
 impl Core {
     /// See [`super::Engine::tend_space`].
     pub(crate) fn tend_space(&self, store: &Store) -> Result<(), StorageError> {
-        let space = self.space(store);
-        let short = space.level != SpaceLevel::Normal;
-        store.journal.set_short_of_space(short)?;
-        if short {
+        self.fit_sizes(store);
+        let (space, sizes) = (self.space(store), self.sizes());
+        let wants_room = self.wants_room(store);
+        store.journal.set_short_of_space(wants_room)?;
+        // On a large disk, the purge after the next checkpoint is soon enough.
+        if wants_room || sizes.retention_bytes < self.options.retention_bytes {
             let _maintenance = self.maintenance.lock();
             self.purge_journal(store)?;
+            store.notify_memory();
         }
         let waits = store.journal.waits_for() == Some(Shortage::Space);
         if waits || self.checkpoint_found_no_space.load(Ordering::Relaxed) {
@@ -198,7 +201,7 @@ impl Core {
         }
         // Leave enough free for the accepted writes.
         let unneeded = space.free_bytes.unwrap_or(0).saturating_sub(space.needed_bytes);
-        self.reserve.fill(unneeded.saturating_sub(self.options.space.low_bytes));
+        self.reserve.fill(unneeded.saturating_sub(sizes.space.low_bytes));
         Ok(())
     }
 
@@ -209,18 +212,18 @@ impl Core {
 
     fn due_up_to(&self, store: &Store, target: Option<LogId>) -> bool {
         let checkpointed = self.meta.checkpoint().log_end();
+        let distance = if self.is_crowded(store, 0) { LEAST_CHECKPOINT_BYTES } else { self.sizes().checkpoint_bytes };
         target > checkpointed.previous
             && (store.versions.bytes() >= self.options.version_bytes_limit / 2
                 || self.is_short_of_space(store)
-                || journal_distance(store, checkpointed.next_index(), target)
-                    >= Some(self.options.checkpoint_journal_bytes))
+                || journal_distance(store, checkpointed.next_index(), target) >= Some(distance))
     }
 
     /// The thread polls while free space matters, and while a checkpoint would be due without readers. Closing a reader
     /// must be cheap, so it does not ring the bell.
     fn needs_polling(&self) -> bool {
         let store = self.store();
-        if self.reserve.wanted() > 0 || self.is_short_of_space(&store) {
+        if self.reserve.wanted() > 0 || self.wants_room(&store) {
             return true;
         }
         let applied = store.head.lock().view.applied.log_id;

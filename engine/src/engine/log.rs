@@ -140,8 +140,7 @@ impl Engine {
 
 /// The bytes of journal between the starts of two frames; `None` unless both are on disk.
 pub(super) fn journal_distance(store: &Store, from: LogIndex, to: Option<LogId>) -> Option<u64> {
-    let from = store.journal.position(from)?;
-    Some(store.journal.position(to?.index)?.0.saturating_sub(from.0))
+    store.journal.distance(from, to?.index)
 }
 
 #[cfg(test)]

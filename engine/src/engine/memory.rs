@@ -1,4 +1,5 @@
-//! Makes writers wait while page versions take too much memory. [`crate::store`] explains the limit.
+//! Makes writers wait while page versions take too much memory. [`crate::store`] explains the limit. Writers
+//! wait in the same place while the engine makes room on a small disk: see `fitting`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ impl Engine {
         store.relieve();
         let held =
             self.core.brake.lock().as_ref().is_some_and(|brake| brake.holds(store.versions.bytes(), Instant::now()));
-        Ok(!held && store.has_memory())
+        Ok(!held && store.has_memory() && !self.core.is_making_room(store))
     }
 
     /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to begin.
@@ -37,7 +38,7 @@ impl Engine {
             }
             if !self.core.options.background || started.elapsed() >= MEMORY_TIMEOUT {
                 if store.has_memory() {
-                    // Only the brake holds this writer.
+                    // Only the brake or the disk holds this writer.
                     return Ok(());
                 }
                 return Err(match store.in_the_way() {

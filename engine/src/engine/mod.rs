@@ -10,11 +10,13 @@
 //! | `log`, `tail` | save the vote; read, truncate and follow the log |
 //! | `checkpoint` | copy applied pages into the data file |
 //! | `purge` | recycle the journal before the checkpoint, unless it is pinned |
+//! | `fitting` | keep the journal within its share of a small disk |
 //! | `background` | run checkpoints when they are due |
 //! | [`scrub`] | find and repair damage on disk |
 
 mod background;
 pub(crate) mod checkpoint;
+mod fitting;
 mod log;
 mod memory;
 mod open;
@@ -45,6 +47,8 @@ pub(crate) mod rig_test;
 #[cfg(test)]
 mod shortage_test;
 #[cfg(test)]
+mod small_disk_test;
+#[cfg(test)]
 mod space_test;
 #[cfg(test)]
 mod tail_test;
@@ -71,6 +75,7 @@ pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
 use crate::engine::scrub::ScrubStatus;
 use crate::space::retry::Shortage;
+use crate::space::sizes::Sizes;
 use crate::space::{Reserve, Space};
 use crate::store::CurrentStore;
 use crate::store::damage::DamageCounts;
@@ -168,6 +173,10 @@ pub(crate) struct Core {
     standalone: AtomicBool,
     pub(crate) bell: background::Bell,
     space_budget: Mutex<write::SpaceBudget>,
+    /// The sizes of the options, as last fitted to the disk. No other lock is taken under it.
+    sizes: Mutex<Sizes>,
+    /// The last time that writers waited for space.
+    space_wait: Mutex<Option<fitting::SpaceWait>>,
     /// Disk space set aside for writes that are already accepted.
     pub(crate) reserve: Arc<Reserve>,
     /// The first permanent failure. Nothing is written to the data file after it.
@@ -240,8 +249,8 @@ impl Engine {
         }
     }
 
-    /// Refills the reserve and, if space is short, releases journal segments that are no longer needed. With
-    /// `EngineOptions::background`, the engine does this automatically.
+    /// Fits the sizes to the disk, and refills the reserve. If space is short, releases journal segments that are no
+    /// longer needed. With `EngineOptions::background`, the engine does this automatically.
     ///
     /// # Errors
     /// If the disk fails while segments are released.

@@ -283,11 +283,15 @@ impl Engine {
             applied_bytes: 0.into(),
             bell: Bell::default(),
             space_budget: Mutex::default(),
+            sizes: Mutex::new(options.sizes()),
+            space_wait: Mutex::default(),
             reserve,
             failed: Mutex::default(),
             scrub: Scrub::default(),
             lock,
         });
+        core.trim_reserve(&core.store());
+        core.fit_sizes(&core.store());
         for slot in &mended_slots {
             note_repaired_slot(&core.store(), slot, FoundBy::Recovery);
         }

@@ -5,10 +5,12 @@ use std::time::Duration;
 use calamus_disk::FailPoints;
 
 use crate::journal::JournalOptions;
-use crate::space::SpaceOptions;
+use crate::space::sizes::{DEFAULT_JOURNAL_BYTES, Sizes};
+use crate::space::{Fitted, SpaceOptions};
 use crate::tree::btree::SplitPolicy;
 
-/// Sizes and limits of an engine. The defaults suit a server with at least a gigabyte of memory.
+/// Sizes and limits of an engine. The defaults suit a server with at least a gigabyte of memory. On a disk of
+/// less than a few gigabytes, the engine keeps its journal smaller than the defaults say: see [`Self::fitted`].
 ///
 /// Later versions may add options, so start with the defaults and set individual fields:
 ///
@@ -49,6 +51,9 @@ pub struct EngineOptions {
     pub retention_bytes: u64,
     /// The reserve and the thresholds for a nearly full disk.
     pub space: SpaceOptions,
+    /// Which of the sizes above are upper limits, and are fitted to the disk. By default these are the checkpoint distance
+    /// and the retention, unless they are set to another value.
+    pub fitted: Fitted,
     /// Bytes of the data file to map. This costs address space, not memory. Pages beyond the map are read with system
     /// calls, which is slower. The engine maps less if the address space is limited.
     pub map_bytes: u64,
@@ -74,10 +79,11 @@ impl Default for EngineOptions {
     fn default() -> Self {
         Self {
             journal: JournalOptions::default(),
-            checkpoint_journal_bytes: 256 << 20,
+            checkpoint_journal_bytes: DEFAULT_JOURNAL_BYTES,
             version_bytes_limit: 256 << 20,
-            retention_bytes: 256 << 20,
+            retention_bytes: DEFAULT_JOURNAL_BYTES,
             space: SpaceOptions::default(),
+            fitted: Fitted::default(),
             map_bytes: 1 << 40,
             recheck_pages: false,
             background: true,
@@ -90,6 +96,18 @@ impl Default for EngineOptions {
 }
 
 impl EngineOptions {
+    /// The sizes before they are fitted to the disk.
+    pub(crate) fn sizes(&self) -> Sizes {
+        Sizes::configured(self.space, self.checkpoint_journal_bytes, self.retention_bytes)
+    }
+
+    /// The sizes to fit. A program that sets a size, and knows nothing of fitting, gets what it has set.
+    pub(crate) fn fitted_sizes(&self) -> Fitted {
+        let checkpoint = self.fitted.checkpoint && self.checkpoint_journal_bytes == DEFAULT_JOURNAL_BYTES;
+        let retention = self.fitted.retention && self.retention_bytes == DEFAULT_JOURNAL_BYTES;
+        Fitted { checkpoint, retention, ..self.fitted }
+    }
+
     pub(crate) fn split_policy(&self) -> SplitPolicy {
         SplitPolicy { percent: self.split_percent }
     }

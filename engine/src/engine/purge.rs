@@ -222,6 +222,11 @@ impl Engine {
         if allowed.is_none_or(|old| old.index < upto.index) {
             *allowed = Some(upto);
         }
+        drop(allowed);
+        // A small disk cannot wait for the next checkpoint.
+        if self.core.sizes().margin_bytes > 0 {
+            self.core.bell.ring();
+        }
         Ok(())
     }
 
@@ -287,11 +292,12 @@ impl Core {
     }
 
     /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention needs, if there is one.
-    fn with_purge_bound<T>(&self, store: &Store, purge: impl FnOnce(LogIndex) -> T) -> Option<T> {
+    pub(super) fn with_purge_bound<T>(&self, store: &Store, purge: impl FnOnce(LogIndex) -> T) -> Option<T> {
         let checkpointed = self.meta.checkpoint_id()?;
         // Retention only makes catching up cheaper. Give it up rather than reject writes indefinitely.
         let retention = match self.space(store).level {
-            SpaceLevel::Normal | SpaceLevel::NoGrowth => self.options.retention_bytes,
+            SpaceLevel::NoGrowth if self.options.fitted_sizes().retention => 0,
+            SpaceLevel::Normal | SpaceLevel::NoGrowth => self.sizes().retention_bytes,
             SpaceLevel::DeletesOnly | SpaceLevel::Full => 0,
         };
         let kept = retained_from(store, checkpointed.index, retention)?;
@@ -304,12 +310,11 @@ impl Core {
 
 /// The first frame that starts at most `bytes` before the frame `checkpointed`.
 fn retained_from(store: &Store, checkpointed: LogIndex, bytes: u64) -> Option<LogIndex> {
-    let end = store.journal.position(checkpointed)?;
+    store.journal.position(checkpointed)?;
     let (mut low, mut high) = (store.journal.first_kept().next_index().0, checkpointed.0);
     while low < high {
         let middle = low + (high - low) / 2;
-        let position = store.journal.position(LogIndex(middle))?;
-        if end.0 - position.0 > bytes { low = middle + 1 } else { high = middle }
+        if store.journal.distance(LogIndex(middle), checkpointed)? > bytes { low = middle + 1 } else { high = middle }
     }
     Some(LogIndex(low))
 }

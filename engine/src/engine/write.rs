@@ -124,7 +124,7 @@ impl Engine {
         // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per interval.
         let Core { options, applied_bytes, bell, .. } = &*self.core;
         let bytes = frame.frame_bytes() as u64;
-        if applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= options.checkpoint_journal_bytes / 8
+        if applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.core.sizes().checkpoint_bytes / 8
             || store.versions.bytes() >= options.version_bytes_limit / 2
         {
             applied_bytes.store(0, Ordering::Relaxed);
@@ -160,6 +160,23 @@ impl Engine {
         has_room
     }
 
+    /// The size of the largest frame that may be made now, in bytes, unless the level rejects it. It is less than the
+    /// largest frame of the format only on a small disk. `in_flight` is as for [`Self::short_of_space`].
+    #[must_use]
+    pub fn frame_limit(&self, in_flight: u64) -> u64 {
+        let store = self.core.store();
+        let ordinary = self.core.ordinary_frame_bytes(&store);
+        let mut limit = store.journal.max_payload_bytes() as u64;
+        if limit == ordinary {
+            return limit;
+        }
+        let available = self.core.free_and_reserve();
+        while limit > ordinary && self.core.needed(&store, in_flight + limit) > available {
+            limit -= limit / 8;
+        }
+        limit.max(ordinary)
+    }
+
     /// Checks that the disk has space for a transaction with this footprint and a frame of at most `bytes`. While space
     /// is plentiful, one measurement serves for up to a tenth of a second.
     ///
@@ -172,8 +189,8 @@ impl Engine {
         let store = self.core.store();
         let mut space = self.core.space(&store);
         if self.core.options.background && space.level == SpaceLevel::Normal {
-            let segments = 2 * store.journal.segment_bytes();
-            *self.core.space_budget.lock() = SpaceBudget::new(&space, &self.core.options.space, segments);
+            let segments = 2 * store.journal.next_room_bytes();
+            *self.core.space_budget.lock() = SpaceBudget::new(&space, &self.core.sizes().space, segments);
         }
         space.needed_bytes = self.core.needed(&store, bytes);
         if self.core.free_and_reserve() < space.needed_bytes {
@@ -197,8 +214,13 @@ impl Core {
     /// An upper bound on the space that all accepted writes and `bytes` of new frames still need.
     fn needed(&self, store: &Store, bytes: u64) -> u64 {
         let checkpointed = self.meta.checkpoint_id();
-        let bytes = bytes + CONSENSUS_BYTES.min(store.journal.segment_bytes() / 16);
+        let bytes = bytes + CONSENSUS_BYTES.min(store.journal.next_room_bytes() / 16);
         store.journal.space_needed(bytes) + store.journal.bytes_after(checkpointed) + bytes
+    }
+
+    /// The size of the frames that every level but the last has space for.
+    fn ordinary_frame_bytes(&self, store: &Store) -> u64 {
+        self.sizes().ordinary_frame_bytes.min(store.journal.max_payload_bytes() as u64)
     }
 
     fn disk_full(&self, space: &Space) -> DiskFull {
@@ -211,10 +233,10 @@ impl Core {
     }
 
     /// Measures the disk space, counting `in_flight` bytes of frames as accepted.
-    fn space_with(&self, store: &Store, in_flight: u64) -> Space {
+    pub(super) fn space_with(&self, store: &Store, in_flight: u64) -> Space {
         let needed_bytes = self.needed(store, in_flight);
-        let with_largest = self.needed(store, in_flight + store.journal.max_payload_bytes() as u64);
-        let largest = with_largest.saturating_sub(needed_bytes);
+        let with_ordinary = self.needed(store, in_flight + self.ordinary_frame_bytes(store));
+        let for_ordinary = with_ordinary.saturating_sub(needed_bytes);
         let space = Space {
             free_bytes: self.disk.free_bytes(&self.directory).ok(),
             reserve_bytes: self.reserve.held(),
@@ -222,7 +244,7 @@ impl Core {
             needed_bytes,
             level: SpaceLevel::Normal,
         };
-        let mut space = space.with_level(&self.options.space, largest);
+        let mut space = space.with_level(&self.sizes().space, for_ordinary);
         // A quota or a copy-on-write file system may allow less than the reported free space. So a write that ran out
         // of space overrides the report.
         if store.journal.waits_for() == Some(Shortage::Space) {

@@ -93,11 +93,6 @@ impl Journal {
         }
     }
 
-    /// The size of every segment, in bytes.
-    pub(crate) fn segment_bytes(&self) -> u64 {
-        self.shared().geometry.segment_bytes
-    }
-
     /// The largest payload that [`Self::append`] accepts. A frame must fit into one segment.
     #[must_use]
     pub fn max_payload_bytes(&self) -> usize {

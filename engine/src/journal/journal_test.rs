@@ -9,8 +9,10 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{Disk, OpenMode, RealDisk};
 
+use crate::journal::format::Geometry;
 use crate::journal::format::{Frame, FrameKind, Payload};
-use crate::journal::spare::{Zeroing, make_zeroed};
+use crate::journal::room::Rooms;
+use crate::journal::spare::{Zeroing, create_empty, make_spare};
 use crate::journal::{CHAIN_START, Done, Journal, JournalMode, JournalOptions, LogEnd, Scan, inspect};
 
 pub(super) const EMPTY: LogEnd = LogEnd { previous: None, chain: CHAIN_START };
@@ -260,7 +262,12 @@ fn the_rest_of_a_spare_is_allocated_when_the_writer_waits_for_it() {
         asked.set(asked.get() + 1);
         if asked.get() == 1 { Zeroing::Continue } else { Zeroing::AllocateTheRest }
     };
-    assert!(make_zeroed(&disk, &path, length, &next).expect("created"));
+    let make = |next: &dyn Fn(u64) -> Zeroing| {
+        let file = create_empty(&disk, &path).expect("a file");
+        let rooms = Rooms::new(&*file, Geometry { segment_bytes: length }, &JournalOptions::default()).expect("rooms");
+        make_spare(&disk, &*file, rooms, length, next)
+    };
+    assert!(make(&next).expect("created"));
     let counted = disk.snapshot().spare;
     assert_eq!((asked.get(), counted.writes, counted.bytes, counted.syncs), (2, 1, 1 << 20, 2));
     let file = disk.open(&path, OpenMode::Read).expect("open");
@@ -269,7 +276,7 @@ fn the_rest_of_a_spare_is_allocated_when_the_writer_waits_for_it() {
     assert!(bytes.iter().all(|byte| *byte == 0));
     let space = std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(&path).expect("it exists")) * 512;
     assert!(space >= length, "{space} bytes of space");
-    assert!(!make_zeroed(&disk, &path, length, &|_| Zeroing::Stop).expect("stopped"));
+    assert!(!make(&|_| Zeroing::Stop).expect("stopped"));
 }
 
 #[test]

@@ -20,6 +20,7 @@
 //! | `state` | the queue, the frame index and the cache, under one lock |
 //! | `writer` | drains the queue: writes, syncs, runs callbacks |
 //! | `spare` | prepares and recycles segment files |
+//! | `room` | how much of a segment takes space on the disk |
 //! | `reader` | reads frames by index, and waits for new ones |
 //! | `open`, `walk` | create a journal, or find its end after a crash |
 //! | `scrub`, `rebuild` | find and repair damage in an open journal |
@@ -29,9 +30,9 @@
 //!
 //! # On disk
 //!
-//! The journal is a run of consecutively numbered segments of equal size. A segment is a header followed by groups. A
-//! group is a 64-byte block followed by its frames. A block lies within one sector, so it is written atomically. The
-//! pair (epoch, number) increases from block to block.
+//! The journal is a run of consecutively numbered segments of equal length. A segment is a header followed by groups,
+//! and its unused end may be a hole. A group is a 64-byte block followed by its frames. A block lies within one
+//! sector, so it is written atomically. The pair (epoch, number) increases from block to block.
 //!
 //! Every block *attests* a position: everything before that position was durable when the block was written. Two kinds
 //! of block have no frames:
@@ -111,6 +112,7 @@ mod handle;
 mod open;
 mod reader;
 mod rebuild;
+mod room;
 mod scrub;
 mod spare;
 mod state;
@@ -136,6 +138,8 @@ mod journal_test;
 mod model_test;
 #[cfg(test)]
 mod rig_test;
+#[cfg(test)]
+mod room_test;
 #[cfg(test)]
 mod stop_test;
 #[cfg(test)]
@@ -178,6 +182,9 @@ pub enum JournalMode {
 pub struct JournalOptions {
     /// The segment size: a multiple of 512, at least 64 KiB. An existing journal keeps the size it was created with.
     pub segment_bytes: u64,
+    /// The disk space of a new journal's first segment, in bytes. Later segments double up to `segment_bytes`, as far
+    /// as the disk can afford them. It is rounded up to a multiple of 64 KiB.
+    pub first_segment_bytes: u64,
     /// The maximum size of a group. A larger frame is written alone.
     pub max_group_bytes: usize,
     /// The size of the cache of recent frames. Frames that are not yet durable stay in memory regardless.
@@ -191,11 +198,19 @@ impl Default for JournalOptions {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
+            first_segment_bytes: 2 << 20,
             max_group_bytes: 8 << 20,
             cache_bytes: 32 << 20,
             mode: JournalMode::Threaded,
             fail_points: FailPoints::default(),
         }
+    }
+}
+
+impl JournalOptions {
+    /// `first_segment_bytes`, made valid.
+    fn first_room_bytes(&self) -> u64 {
+        self.first_segment_bytes.clamp(1, format::MAX_SEGMENT_BYTES).next_multiple_of(format::MIN_SEGMENT_BYTES)
     }
 }
 

@@ -15,7 +15,8 @@ use crate::journal::format::{
     FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader, is_segment_size,
     segment_number, segment_path, spare_path,
 };
-use crate::journal::spare::{self, Zeroing, make_zeroed};
+use crate::journal::room::Rooms;
+use crate::journal::spare::{self, Zeroing, make_spare};
 use crate::journal::state::{Index, IndexEntry, JournalState, Segment, TruncationPoint};
 use crate::journal::walk::{JournalDamage, Walker};
 use crate::journal::writer::SegmentWriter;
@@ -62,7 +63,10 @@ impl Journal {
             return reject(ErrorKind::AlreadyExists, "a journal already exists".into());
         }
         let temporary = spare_path(directory, 0);
-        make_zeroed(&*disk, &temporary, segment_bytes, &|_| Zeroing::Continue)?;
+        let geometry = Geometry { segment_bytes };
+        let first = spare::create_empty(&*disk, &temporary)?;
+        let rooms = Rooms::new(&*first, geometry, &options)?;
+        make_spare(&*disk, &*first, rooms, rooms.least, &|_| Zeroing::Continue)?;
         let header = SegmentHeader { number: FIRST_SEGMENT, segment_bytes, first_group: 1, epoch: 0, start };
         let file = disk.open(&temporary, OpenMode::Write)?;
         file.write_at(&[IoSlice::new(&header.encode()[..])], 0)?;
@@ -72,9 +76,10 @@ impl Journal {
         disk.sync_dir(directory)?;
 
         let end = TruncationPoint { segment: FIRST_SEGMENT, offset: SEGMENT_HEADER_BYTES, last: start };
-        let writer = SegmentWriter::open(&*disk, directory, Geometry { segment_bytes }, &end)?;
-        let segment = Segment { number: FIRST_SEGMENT, start, file: disk.open(&path, OpenMode::Read)? };
-        let state = JournalState::new(writer.geometry, Index::new(start), [segment].into(), options.cache_bytes);
+        let writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
+        let segment = Segment::new(FIRST_SEGMENT, start, disk.open(&path, OpenMode::Read)?, rooms.least);
+        let mut state = JournalState::new(geometry, Index::new(start), [segment].into(), options.cache_bytes);
+        state.spares.rooms = rooms;
         Self::start(disk, directory, options, state, writer)
     }
 
@@ -101,6 +106,7 @@ impl Journal {
         walker.segments.retain(|kept| kept.number <= segment);
         let mut strays: Vec<u64> = walker.numbers.into_iter().filter(|number| *number > segment).collect();
         let mut state = JournalState::new(geometry, index, walker.segments, options.cache_bytes);
+        state.measure_rooms(Rooms::new(&*writer.file, geometry, &options)?)?;
         if let Some(damage) = &scan.damage {
             state.damaged = Some(damage.error());
             state.strays = std::mem::take(&mut strays);
@@ -115,7 +121,7 @@ impl Journal {
             state.stats.syncs += 1;
             state.stats.cuts += 1;
         }
-        state.spares = spare::tidy(&*disk, directory, geometry, &strays)?;
+        state.spares = spare::tidy(&*disk, directory, state.spares.rooms, &strays)?;
         state.end_offset = writer.offset;
         Ok((Self::start(disk, directory, options, state, writer)?, scan))
     }

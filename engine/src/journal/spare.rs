@@ -18,9 +18,11 @@
 //! reserve or waits, and retries ([`crate::space::retry`]). [`crate::space`] explains why that should be rare. A
 //! spare created in advance never uses the reserve, and is not begun unless the free space can hold it. The writer's
 //! own attempt ignores the reported free space, which can be too low. While space is short, surplus spares are deleted.
+//! So is a spare that is too small or far too large for the next segment ([`super::room`]).
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
@@ -28,11 +30,12 @@ use calamus_disk::{Disk, DiskFile, OpenMode};
 use parking_lot::MutexGuard;
 
 use crate::journal::JournalMode;
-use crate::journal::format::{Geometry, segment_path, spare_number, spare_path};
+use crate::journal::format::{segment_path, spare_number, spare_path};
+use crate::journal::room::Rooms;
 use crate::journal::writer::Shared;
 use crate::space::retry::{Retrier, Shortage};
 
-/// The most spares to keep. It matches what one checkpoint purges: 256 MiB, plus the segments started meanwhile.
+/// The most spares to keep. It matches what one checkpoint purges: four segments, plus those started meanwhile.
 pub(super) const KEPT_SPARES: usize = 6;
 /// While space is short, only the next segment is kept.
 const KEPT_WHEN_SHORT: usize = 1;
@@ -40,16 +43,32 @@ const KEPT_WHEN_SHORT: usize = 1;
 const PAUSE: Duration = Duration::from_millis(10);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// A file that can become a segment.
+pub(super) struct Spare {
+    pub path: PathBuf,
+    /// The bytes at its start that take space on the disk.
+    pub room: u64,
+}
+
+/// A segment that no longer belongs to the journal.
+#[derive(Clone, Copy)]
+pub(super) struct Retired {
+    pub number: u64,
+    /// The bytes at its start that take space on the disk.
+    pub room: u64,
+}
+
 /// The ready spares and the pending work on them.
 #[derive(Default)]
 pub(super) struct Spares {
-    ready: Vec<PathBuf>,
+    pub rooms: Rooms,
+    ready: Vec<Spare>,
     next_number: u64,
     wanted: bool,
     /// The writer is waiting for a spare.
     urgent: bool,
     /// Purged segments whose files are still there, ascending.
-    pub purged: VecDeque<u64>,
+    pub purged: VecDeque<Retired>,
     working: bool,
     /// Bytes zeroed so far in the spare being created.
     pub made_bytes: u64,
@@ -71,8 +90,8 @@ fn is_due(failure: Option<&Failure>) -> bool {
 }
 
 enum Task {
-    Retire { segment: u64, keep_as: Option<u64> },
-    Create { spare: u64, in_advance: bool },
+    Retire { segment: Retired, keep_as: Option<u64> },
+    Create { spare: u64, rooms: Rooms, in_advance: bool },
     Remove { spare: PathBuf },
 }
 
@@ -92,18 +111,35 @@ impl Spares {
         self.ready.len()
     }
 
+    /// How many ready spares suit the next segment.
+    pub fn suitable(&self) -> usize {
+        self.ready.iter().filter(|spare| self.rooms.suits(spare.room)).count()
+    }
+
+    /// The bytes of disk that spares and purged segments take.
+    pub fn allocated_bytes(&self) -> u64 {
+        let ready: u64 = self.ready.iter().map(|spare| spare.room).sum();
+        let purged: u64 = self.purged.iter().map(|segment| segment.room).sum();
+        ready + purged + self.made_bytes
+    }
+
+    /// Whether files wait to be recycled or removed.
+    pub fn is_shrinking(&self) -> bool {
+        !self.purged.is_empty() || self.surplus().is_some()
+    }
+
     fn kept(&self) -> usize {
         if self.short_of_space { KEPT_WHEN_SHORT } else { KEPT_SPARES }
     }
 
-    /// The spare number for a retired segment, or `None` if there are enough spares.
-    fn keep_as(&mut self) -> Option<u64> {
-        (self.ready.len() < self.kept()).then(|| self.next())
+    /// The spare number for a retired segment, or `None` if it does not suit or there are enough spares.
+    fn keep_as(&mut self, segment: Retired) -> Option<u64> {
+        (self.rooms.suits(segment.room) && self.suitable() < self.kept()).then(|| self.next())
     }
 
     /// Requests a spare, unless one is ready.
     pub fn want(&mut self) {
-        self.wanted = self.ready.is_empty();
+        self.wanted = self.suitable() == 0;
     }
 
     fn next(&mut self) -> u64 {
@@ -117,12 +153,19 @@ impl Spares {
 
     /// Whether a task is due and no other task is running.
     pub fn has_task(&self) -> bool {
-        let may_create = self.wanted && self.ready.is_empty() && is_due(self.create_failure.as_ref());
-        (self.may_retire() || self.has_too_many() || may_create) && !self.working
+        let may_create = self.wanted && self.suitable() == 0 && is_due(self.create_failure.as_ref());
+        (self.may_retire() || self.surplus().is_some() || may_create) && !self.working
     }
 
-    fn has_too_many(&self) -> bool {
-        self.ready.len() > self.kept()
+    /// The place in `ready` of a spare to remove.
+    fn surplus(&self) -> Option<usize> {
+        let unsuitable = self.ready.iter().position(|spare| !self.rooms.suits(spare.room));
+        unsuitable.or_else(|| (self.ready.len() > self.kept()).then(|| self.ready.len() - 1))
+    }
+
+    fn take_suitable(&mut self) -> Option<Spare> {
+        let place = self.ready.iter().rposition(|spare| self.rooms.suits(spare.room))?;
+        Some(self.ready.remove(place))
     }
 
     fn take_task(&mut self, runner: Runner) -> Option<Task> {
@@ -133,14 +176,13 @@ impl Spares {
         if self.may_retire()
             && let Some(segment) = self.purged.pop_front()
         {
-            return Some(Task::Retire { segment, keep_as: self.keep_as() });
+            return Some(Task::Retire { segment, keep_as: self.keep_as(segment) });
         }
-        if self.has_too_many()
-            && let Some(spare) = self.ready.pop()
-        {
-            return Some(Task::Remove { spare });
+        if let Some(place) = self.surplus() {
+            return Some(Task::Remove { spare: self.ready.remove(place).path });
         }
-        Some(Task::Create { spare: self.next(), in_advance: runner != Runner::Writer && !self.urgent })
+        let in_advance = runner != Runner::Writer && !self.urgent;
+        Some(Task::Create { spare: self.next(), rooms: self.rooms, in_advance })
     }
 }
 
@@ -151,15 +193,8 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
     let outcome = match &task {
         Task::Retire { segment, keep_as } => retire_file(disk, directory, *segment, *keep_as, &shared.retrier),
         // The attempt would take all remaining space before it fails.
-        Task::Create { in_advance: true, .. } if !segment_fits(shared) => Ok(None),
-        Task::Create { spare, .. } => {
-            let path = spare_path(directory, *spare);
-            let next = |done| pace_zeroing(shared, done, runner == Runner::SpareThread);
-            make_zeroed(disk, &path, shared.geometry.segment_bytes, &next).and_then(|finished| {
-                shared.retrier.retry(|| disk.sync_dir(directory))?;
-                Ok(finished.then_some(path))
-            })
-        }
+        Task::Create { in_advance: true, rooms, .. } if !fits(shared, rooms.next()) => Ok(None),
+        Task::Create { spare, rooms, .. } => create(shared, spare_path(directory, *spare), *rooms, runner),
         Task::Remove { spare } => disk.remove_file(spare).map(|()| None),
     };
     let mut state = shared.state.lock();
@@ -194,9 +229,19 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
     }
 }
 
-/// Whether the free space can hold a segment. A disk that cannot report its free space counts as unlimited.
-fn segment_fits(shared: &Shared) -> bool {
-    shared.disk.free_bytes(&shared.directory).unwrap_or(u64::MAX) >= shared.geometry.segment_bytes
+/// Durably creates a spare for the next segment. Returns `None` if the journal closes first.
+fn create(shared: &Shared, path: PathBuf, rooms: Rooms, runner: Runner) -> Result<Option<Spare>, StorageError> {
+    let (disk, room) = (&*shared.disk, rooms.next());
+    let next = |done| pace_zeroing(shared, done, runner == Runner::SpareThread);
+    let file = create_empty(disk, &path)?;
+    let finished = make_spare(disk, &*file, rooms, room, &next)?;
+    shared.retrier.retry(|| disk.sync_dir(&shared.directory))?;
+    Ok(finished.then_some(Spare { path, room }))
+}
+
+/// Whether the free space can hold `bytes`. A disk that cannot report its free space counts as unlimited.
+fn fits(shared: &Shared, bytes: u64) -> bool {
+    shared.disk.free_bytes(&shared.directory).unwrap_or(u64::MAX) >= bytes
 }
 
 /// Pauses zeroing while the journal is busy, unless the writer is waiting for this file.
@@ -213,18 +258,18 @@ fn pace_zeroing(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
     }
 }
 
-/// Durably renames a segment to spare `keep_as`, or deletes it. Returns the spare's path.
+/// Durably renames a segment to spare `keep_as`, or deletes it. Returns the spare.
 fn retire_file(
     disk: &dyn Disk,
     directory: &Path,
-    segment: u64,
+    segment: Retired,
     keep_as: Option<u64>,
     retrier: &Retrier,
-) -> Result<Option<PathBuf>, StorageError> {
-    let path = segment_path(directory, segment);
-    let kept = keep_as.map(|number| spare_path(directory, number));
+) -> Result<Option<Spare>, StorageError> {
+    let path = segment_path(directory, segment.number);
+    let kept = keep_as.map(|number| Spare { path: spare_path(directory, number), room: segment.room });
     match &kept {
-        Some(spare) => retrier.retry(|| disk.rename(&path, spare))?,
+        Some(spare) => retrier.retry(|| disk.rename(&path, &spare.path))?,
         None => disk.remove_file(&path)?,
     }
     retrier.retry(|| disk.sync_dir(directory))?;
@@ -232,9 +277,9 @@ fn retire_file(
 }
 
 /// Retires truncated segments immediately, because the writer will reuse their names.
-pub(super) fn retire_now(shared: &Shared, segments: &[u64]) -> Result<(), StorageError> {
+pub(super) fn retire_now(shared: &Shared, segments: &[Retired]) -> Result<(), StorageError> {
     for segment in segments.iter().rev() {
-        let keep_as = shared.state.lock().spares.keep_as();
+        let keep_as = shared.state.lock().spares.keep_as(*segment);
         let kept = retire_file(&*shared.disk, &shared.directory, *segment, keep_as, &shared.retrier)?;
         shared.state.lock().spares.ready.extend(kept);
     }
@@ -242,23 +287,23 @@ pub(super) fn retire_now(shared: &Shared, segments: &[u64]) -> Result<(), Storag
 }
 
 /// Takes a spare for the writer, waiting for its creation if necessary.
-pub(super) fn take(shared: &Shared) -> Result<PathBuf, StorageError> {
+pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
     let mut state = shared.state.lock();
     // The writer needs it now, so retry failed tasks without delay.
     (state.spares.create_failure, state.spares.retire_failure) = (None, None);
     let mut failed = false;
     loop {
-        if let Some(path) = state.spares.ready.pop() {
+        if let Some(spare) = state.spares.take_suitable() {
             (state.spares.wanted, state.spares.urgent) = (false, false);
             if failed {
                 shared.retrier.succeeded();
             }
-            return Ok(path);
+            return Ok(spare);
         }
         // The failure stays recorded during the wait, so that the spare thread does not retry early.
         if let Some(error) = state.spares.create_failure.as_ref().map(|failure| failure.error.clone()) {
-            let segment_bytes = shared.geometry.segment_bytes;
-            let again = MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, segment_bytes));
+            let room = state.spares.rooms.next();
+            let again = MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, room));
             state.spares.create_failure = None;
             if again {
                 failed = true;
@@ -320,28 +365,25 @@ pub(super) fn run(shared: &Shared) {
 }
 
 /// Collects the spares when a journal opens. Deletes incomplete and surplus spares, and retires the `strays`.
-pub(super) fn tidy(
-    disk: &dyn Disk,
-    directory: &Path,
-    geometry: Geometry,
-    strays: &[u64],
-) -> Result<Spares, StorageError> {
-    let mut spares = Spares::default();
+pub(super) fn tidy(disk: &dyn Disk, directory: &Path, rooms: Rooms, strays: &[u64]) -> Result<Spares, StorageError> {
+    let mut spares = Spares { rooms, ..Spares::default() };
     for name in disk.list_dir(directory)? {
         let Some(number) = spare_number(&name) else { continue };
         spares.next_number = spares.next_number.max(number);
         let path = directory.join(&name);
-        let whole = disk.open(&path, OpenMode::Read)?.len()? == geometry.segment_bytes;
-        if whole && spares.ready() < spares.kept() {
-            spares.ready.push(path);
+        let file = disk.open(&path, OpenMode::Read)?;
+        if file.len()? == rooms.whole && spares.ready() < spares.kept() {
+            spares.ready.push(Spare { path, room: rooms.measure(&*file)? });
         } else {
             disk.remove_file(&path)?;
         }
     }
     disk.sync_dir(directory)?;
-    for segment in strays.iter().rev() {
-        let keep_as = spares.keep_as();
-        spares.ready.extend(retire_file(disk, directory, *segment, keep_as, &Retrier::default())?);
+    for number in strays.iter().rev().copied() {
+        let room = rooms.measure(&*disk.open(&segment_path(directory, number), OpenMode::Read)?)?;
+        let segment = Retired { number, room };
+        let keep_as = spares.keep_as(segment);
+        spares.ready.extend(retire_file(disk, directory, segment, keep_as, &Retrier::default())?);
     }
     Ok(spares)
 }
@@ -360,21 +402,35 @@ pub(super) enum Zeroing {
     Stop,
 }
 
-/// Creates a file of `bytes` zeros, written and synced so that later writes change no metadata. The name is not synced.
-///
-/// Calls `next` with the bytes done before each piece, and returns `false` after [`Zeroing::Stop`]. On error, tries to
-/// remove the file so that a full disk does not get fuller.
-pub(super) fn make_zeroed(
-    disk: &dyn Disk,
-    path: &Path,
-    bytes: u64,
-    next: &dyn Fn(u64) -> Zeroing,
-) -> Result<bool, StorageError> {
+/// Creates an empty file, in place of any earlier one. The name is not synced.
+pub(super) fn create_empty(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StorageError> {
     if disk.exists(path)? {
         disk.remove_file(path)?;
     }
-    let file = disk.open(path, OpenMode::CreateNew)?;
-    write_zeros(&*file, bytes, next).inspect_err(|_| disk.remove_file(path).unwrap_or(()))
+    disk.open(path, OpenMode::CreateNew)
+}
+
+/// Makes a spare of an empty file: `room` bytes of zeros, written and synced so that later writes change no metadata,
+/// and then a hole up to the length of a segment.
+///
+/// Calls `next` with the bytes done before each piece, and returns `false` after [`Zeroing::Stop`]. On error, tries to
+/// remove the file so that a full disk does not get fuller.
+pub(super) fn make_spare(
+    disk: &dyn Disk,
+    file: &dyn DiskFile,
+    rooms: Rooms,
+    room: u64,
+    next: &dyn Fn(u64) -> Zeroing,
+) -> Result<bool, StorageError> {
+    let make = || {
+        let finished = write_zeros(file, room, next)?;
+        if finished && room < rooms.whole {
+            file.set_len(rooms.whole)?;
+            file.sync_data().map_err(retryable)?;
+        }
+        Ok(finished)
+    };
+    make().inspect_err(|_| disk.remove_file(file.path()).unwrap_or(()))
 }
 
 /// Makes a failed sync retryable. That is safe only here, because the retry starts with a new file.

@@ -21,8 +21,9 @@ use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Histogram;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 
-use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, UNIT_BYTES, span};
-use crate::journal::spare::Spares;
+use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, span};
+use crate::journal::room;
+use crate::journal::spare::{Retired, Spares};
 
 /// A job that runs in queue order, on the thread that drains the queue.
 pub type InOrder = Box<dyn FnOnce() -> Result<(), StorageError> + Send>;
@@ -37,6 +38,20 @@ pub(super) struct Segment {
     pub start: LogEnd,
     /// Opened read-only.
     pub file: Arc<dyn DiskFile>,
+    /// The bytes at its start that take space on the disk. Groups stay within them.
+    pub room: u64,
+    /// The bytes of holes in all earlier segments since the journal was opened.
+    pub holes_before: u64,
+}
+
+impl Segment {
+    pub fn new(number: u64, start: LogEnd, file: Arc<dyn DiskFile>, room: u64) -> Self {
+        Self { number, start, file, room, holes_before: 0 }
+    }
+
+    fn retired(self) -> Retired {
+        Retired { number: self.number, room: self.room }
+    }
 }
 
 pub(super) enum Job {
@@ -230,8 +245,8 @@ impl JournalState {
         self.enqueue(Job::Truncate(last), Some(done));
     }
 
-    /// Drops whole segments that hold only frames up to `upto`, and returns their numbers, ascending.
-    pub fn purge(&mut self, upto: LogIndex) -> Vec<u64> {
+    /// Drops whole segments that hold only frames up to `upto`, and returns them, ascending.
+    pub fn purge(&mut self, upto: LogIndex) -> Vec<Retired> {
         let mut gone = Vec::new();
         // A pending truncation needs its target segment, and may remove all later segments.
         if self.truncations > 0 || self.damaged.is_some() {
@@ -239,7 +254,7 @@ impl JournalState {
         }
         let upto = Some(upto).min(self.durable.map(|durable| durable.index));
         while self.segments.len() > 1 && self.segments[1].start.previous.map(|previous| previous.index) <= upto {
-            gone.push(self.segments.pop_front().expect("more than one").number);
+            gone.push(self.segments.pop_front().expect("more than one").retired());
         }
         if !gone.is_empty() {
             let start = self.segments[0].start;
@@ -278,13 +293,13 @@ impl JournalState {
         let mut frames: Vec<Frame> = Vec::new();
         let mut completions = Completions::default();
         let (mut used, mut bytes, mut fresh) = (0, 0, false);
-        let mut capacity = self.geometry.capacity(offset);
+        let mut capacity = room::capacity(self.spares.rooms.current, offset);
         'jobs: while let Some(Queued { job: Job::Append(waiting), .. }) = self.queue.front_mut() {
             while let Some(frame) = waiting.front() {
                 let span = span(frame.frame_bytes());
                 if frames.is_empty() && span > capacity {
                     fresh = true;
-                    capacity = self.geometry.fresh_capacity();
+                    capacity = room::fresh_capacity(self.spares.rooms.next());
                 }
                 let too_large = used + span > capacity || used + span > max_group_bytes as u64;
                 if frames.len() == MAX_GROUP_FRAMES || (too_large && !frames.is_empty()) {
@@ -332,7 +347,9 @@ impl JournalState {
                 self.durable = Some(frame.log_id());
             }
         }
-        self.segments.extend(written.segment);
+        if let Some(segment) = written.segment {
+            self.push_segment(segment);
+        }
         self.end_offset = written.end_offset;
         self.cache.evict(self.durable.map(|durable| durable.index));
         self.stats.recent_sync = match self.stats.groups {
@@ -351,17 +368,18 @@ impl JournalState {
         target: &TruncationPoint,
         written_bytes: Option<u64>,
         end_offset: u64,
-    ) -> Vec<u64> {
+    ) -> Vec<Retired> {
         self.in_flight = None;
         self.truncations -= 1;
         let mut gone = Vec::new();
         let Some(bytes) = written_bytes else { return gone };
         while let Some(segment) = self.segments.pop_back_if(|segment| segment.number > target.segment) {
-            gone.push(segment.number);
+            gone.push(segment.retired());
         }
-        assert!(!self.segments.is_empty(), "a truncation targets a retained segment");
-        gone.append(&mut self.strays);
-        gone.sort_unstable();
+        self.spares.rooms.current = self.segments.back().expect("a truncation targets a retained segment").room;
+        let least = self.spares.rooms.least;
+        gone.extend(self.strays.drain(..).map(|number| Retired { number, room: least }));
+        gone.sort_unstable_by_key(|segment| segment.number);
         self.damaged = None;
         self.end_offset = end_offset;
         self.stats.cuts += 1;
@@ -410,47 +428,14 @@ impl JournalState {
     }
 
     pub fn stats(&self) -> JournalStats {
-        let first = self.segments[0].number;
-        let last = self.segments[self.segments.len() - 1].number;
         JournalStats {
             queued_bytes: self.pending_bytes(),
             queued_jobs: self.queue.len(),
             segments: self.segments.len(),
-            bytes_kept: (last - first) * self.geometry.segment_bytes + self.end_offset,
+            bytes_kept: self.bytes_kept(),
             spares: self.spares.ready(),
             ..self.stats
         }
-    }
-}
-
-impl JournalState {
-    /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would need.
-    ///
-    /// Each frame may need a group block and padding. If the total overflows the current segment, more segments follow.
-    /// Any two consecutive segments hold more than one segment's worth, because the second one's first frame did not
-    /// fit into the first. So the bound is twice the number of segments that the bytes fill.
-    pub fn space_needed(&self, bytes: u64) -> u64 {
-        let overhead = 2 * UNIT_BYTES * (self.pending_frames() as u64 + 1);
-        let all = self.pending_bytes() as u64 + bytes + overhead;
-        if all <= self.geometry.capacity(self.end_offset) {
-            return 0;
-        }
-        let begun = 1 + 2 * all / self.geometry.fresh_capacity();
-        let missing = begun.saturating_sub(self.spares.ready() as u64);
-        (missing * self.geometry.segment_bytes).saturating_sub(self.spares.made_bytes)
-    }
-
-    /// An upper bound on the bytes of the frames after `last`, including pending frames.
-    pub fn bytes_after(&self, last: Option<LogId>) -> u64 {
-        let next = last.map_or(LogIndex(0), |last| last.index.next());
-        if next >= self.index.next_index() {
-            return 0;
-        }
-        // Unwritten frames have no position yet; `pending_bytes` counts them.
-        let first = self.index.get(next).map_or(JournalPosition(0), |entry| entry.position);
-        let end = self.geometry.position(self.segments[self.segments.len() - 1].number, self.end_offset);
-        let written = if first == JournalPosition(0) { 0 } else { end.0.saturating_sub(first.0) };
-        written + self.pending_bytes() as u64
     }
 }
 

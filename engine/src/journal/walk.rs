@@ -146,7 +146,7 @@ impl Walker {
             directory: directory.to_path_buf(),
             numbers,
             geometry,
-            segments: VecDeque::from([Segment { number: first, start: header.start, file: file.clone() }]),
+            segments: VecDeque::from([Segment::new(first, header.start, file.clone(), geometry.segment_bytes)]),
             last: header.start,
             tail: (first, SEGMENT_HEADER_BYTES),
             attested: geometry.position(first, SEGMENT_HEADER_BYTES),
@@ -363,7 +363,7 @@ impl Walker {
         if header != Ok(expected) {
             return Ok(false);
         }
-        self.segments.push_back(Segment { number, start: self.last, file: file.clone() });
+        self.segments.push_back(Segment::new(number, self.last, file.clone(), self.geometry.segment_bytes));
         self.window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
         self.headers = Window::new(file, self.geometry, HEADER_WINDOW_BYTES);
         self.segment = number;

@@ -280,7 +280,7 @@ impl SegmentWriter {
         assert!(frames[0].follows(self.last.chain), "frame {first} does not follow the chain of {:?}", self.last);
         assert!(!self.must_truncate, "an append before the required truncation");
         let attested = self.durable();
-        let segment = if fresh { Some(self.begin_segment(shared)?) } else { None };
+        let segment = if fresh { Some(self.begin_segment(shared, frames)?) } else { None };
         let begin = self.offset;
         let mut end = begin + UNIT_BYTES;
         let mut positions = Vec::with_capacity(frames.len());
@@ -328,20 +328,26 @@ impl SegmentWriter {
         }
     }
 
-    /// Durably renames a spare to be the next segment. The header is written later, with the first group.
-    fn begin_segment(&mut self, shared: &Shared) -> Result<Segment, StorageError> {
+    /// Durably renames a spare to be the next segment. The header is written later, with the first group, for
+    /// whose `frames` the segment is enlarged if necessary.
+    fn begin_segment(&mut self, shared: &Shared, frames: &[Frame]) -> Result<Segment, StorageError> {
         let spare = spare::take(shared)?;
+        let group_bytes = UNIT_BYTES + frames.iter().map(|frame| span(frame.frame_bytes())).sum::<u64>();
+        let needed = shared.state.lock().spares.rooms.holding(SEGMENT_HEADER_BYTES + group_bytes);
         let number = self.segment + 1;
         let path = segment_path(&shared.directory, number);
         // Each step is retried separately, so a completed step is never repeated.
-        self.retrier.retry(|| shared.disk.rename(&spare, &path))?;
+        self.retrier.retry(|| shared.disk.rename(&spare.path, &path))?;
         self.retrier.retry(|| shared.disk.sync_dir(&shared.directory))?;
         self.file = self.retrier.retry(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
+        if needed > spare.room {
+            self.retrier.retry(|| self.file.allocate(spare.room, needed - spare.room))?;
+        }
         self.segment = number;
         self.offset = SEGMENT_HEADER_BYTES;
         self.tail = None;
         let file = self.retrier.retry(|| shared.disk.open(&path, OpenMode::Read))?;
-        Ok(Segment { number, start: self.last, file })
+        Ok(Segment::new(number, self.last, file, spare.room.max(needed)))
     }
 
     /// Whether unattested groups exist and an attest block fits.

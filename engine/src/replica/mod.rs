@@ -17,7 +17,9 @@ pub use {
     crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},
     crate::journal::{CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload},
     crate::journal::{Done, JournalMode, JournalOptions, LogEnd},
-    crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions, retry::Shortage},
+    crate::space::{
+        DiskFull, Fitted, Footprint, LEAST_ORDINARY_FRAME_BYTES, Space, SpaceLevel, SpaceOptions, retry::Shortage,
+    },
     crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy},
     crate::store::record::{OperationKind, OperationView, ValueAt},
     crate::store::record::{PageDiff, Record, RecordError, RecordHeader},

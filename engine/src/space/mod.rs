@@ -20,7 +20,7 @@
 //!
 //! `DIR/reserve` is a file that only occupies space. It shrinks when the journal or a checkpoint finds the disk full,
 //! and grows back later. So on a full disk the node can still finish admitted writes, accept deletes, and run the
-//! checkpoint that frees their pages.
+//! checkpoint that frees their pages. `sizes` says how large it must be for that, and fits it to the disk.
 //!
 //! A crash cannot harm the reserve, because only its length matters. A rejected transaction leaves no trace. Recovery
 //! needs no new space, since it only overwrites existing bytes, and its checkpoint can use the reserve.
@@ -34,7 +34,7 @@
 //! | normal | at least the reserve plus the high watermark | all |
 //! | no growth | less than that | those that do not increase the pages in use |
 //! | deletes only | less than the reserve plus the low watermark | those that only delete and drop |
-//! | full | less than the largest frame may need | those that change nothing |
+//! | full | less than an ordinary frame may need | those that change nothing |
 //!
 //! The level is recomputed at each check, so the node recovers by itself when space is freed.
 //!
@@ -45,7 +45,10 @@
 //! written.
 
 pub(crate) mod retry;
+pub(crate) mod sizes;
 
+#[cfg(test)]
+mod sizes_test;
 #[cfg(test)]
 mod space_test;
 
@@ -56,6 +59,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, OpenMode};
 use parking_lot::Mutex;
+
+pub use sizes::{Fitted, LEAST_ORDINARY_FRAME_BYTES};
 
 /// The reserve grows by pieces of this many bytes.
 const PIECE_BYTES: u64 = 16 << 20;
@@ -138,7 +143,7 @@ pub struct Space {
     pub free_bytes: Option<u64>,
     /// Bytes that the reserve holds.
     pub reserve_bytes: u64,
-    /// The configured size of the reserve.
+    /// The size that the reserve should have.
     pub reserve_wanted_bytes: u64,
     /// Bytes that admitted frames may still need.
     pub needed_bytes: u64,
@@ -154,11 +159,11 @@ impl Space {
         free.saturating_add(self.reserve_bytes).saturating_sub(self.needed_bytes)
     }
 
-    /// Sets the level. `largest_bytes` is the space that the largest frame may need.
-    pub(crate) fn with_level(mut self, options: &SpaceOptions, largest_bytes: u64) -> Self {
+    /// Sets the level. `frame_bytes` is the space that an ordinary frame may need.
+    pub(crate) fn with_level(mut self, options: &SpaceOptions, frame_bytes: u64) -> Self {
         let mark = |bytes: u64| options.reserve_bytes.saturating_add(bytes);
         self.level = match self.room_bytes() {
-            available if available < largest_bytes => SpaceLevel::Full,
+            available if available < frame_bytes => SpaceLevel::Full,
             available if available < mark(options.low_bytes) => SpaceLevel::DeletesOnly,
             available if available < mark(options.high_bytes) => SpaceLevel::NoGrowth,
             _ => SpaceLevel::Normal,
@@ -207,7 +212,7 @@ fn still_admitted(level: SpaceLevel) -> &'static str {
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    wanted: u64,
+    wanted: AtomicU64,
     file: Mutex<Option<Arc<dyn DiskFile>>>,
     held: AtomicU64,
 }
@@ -231,7 +236,7 @@ impl Reserve {
                 file = Some(found);
             }
         }
-        Ok(Self { disk, path, wanted, file: Mutex::new(file), held: AtomicU64::new(held) })
+        Ok(Self { disk, path, wanted: AtomicU64::new(wanted), file: Mutex::new(file), held: AtomicU64::new(held) })
     }
 
     /// The current size, in bytes.
@@ -239,14 +244,19 @@ impl Reserve {
         self.held.load(Ordering::Acquire)
     }
 
-    /// The configured size, in bytes.
+    /// The size that it should have, in bytes.
     pub(crate) fn wanted(&self) -> u64 {
-        self.wanted
+        self.wanted.load(Ordering::Relaxed)
+    }
+
+    /// Sets the size up to which [`Self::fill`] grows it, in bytes.
+    pub(crate) fn set_wanted(&self, bytes: u64) {
+        self.wanted.store(bytes, Ordering::Relaxed);
     }
 
     /// Releases `bytes`, or one step if that is more, if `error` reports a full disk. Returns whether to retry.
     pub(crate) fn release_for(&self, error: &StorageError, bytes: u64) -> bool {
-        error.wants_space() && self.give(bytes.max(MIN_RELEASE_BYTES).max(self.wanted / 16)) > 0
+        error.wants_space() && self.give(bytes.max(MIN_RELEASE_BYTES).max(self.wanted() / 16)) > 0
     }
 
     /// Runs `call`, and retries it while the disk is full and the reserve can release space.
@@ -261,6 +271,15 @@ impl Reserve {
 
     /// Releases up to `bytes` to the file system. Returns the bytes released: 0 if the reserve is empty.
     pub(crate) fn give(&self, bytes: u64) -> u64 {
+        let given = self.shrink(bytes);
+        if given > 0 {
+            tracing::warn!(given, left = self.held(), "the disk is full: the reserve is drawn on");
+        }
+        given
+    }
+
+    /// Like [`Self::give`], for a disk that is not full.
+    pub(crate) fn shrink(&self, bytes: u64) -> u64 {
         let file = self.file.lock();
         let Some(file) = &*file else { return 0 };
         let held = self.held();
@@ -272,7 +291,6 @@ impl Reserve {
             tracing::warn!(%error, "cannot release space from the reserve");
             return 0;
         }
-        tracing::warn!(given, left = held - given, "the disk is full: the reserve is drawn on");
         self.held.store(held - given, Ordering::Release);
         given
     }
@@ -280,7 +298,7 @@ impl Reserve {
     /// Grows the reserve by up to `most` bytes. Stops without an error if the disk is full.
     pub(crate) fn fill(&self, most: u64) {
         let mut file = self.file.lock();
-        let until = self.held().saturating_add(most).min(self.wanted);
+        let until = self.held().saturating_add(most).min(self.wanted());
         while self.held() < until {
             let (held, piece) = (self.held(), (until - self.held()).min(PIECE_BYTES));
             if let Err(error) = self.grow(&mut file, held, piece) {

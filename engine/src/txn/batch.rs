@@ -107,6 +107,11 @@ impl Batch {
         self.pages.limit_memory(PAGES_PER_RECORD * bytes);
     }
 
+    /// Lowers the limit of the record to `bytes`, and leaves the limit of memory as it is.
+    pub fn lower_record_limit(&mut self, bytes: usize) {
+        self.record_limit = self.record_limit.min(bytes);
+    }
+
     /// The maximum size of the record, in bytes.
     #[must_use]
     pub fn record_limit(&self) -> usize {

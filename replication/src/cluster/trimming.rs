@@ -14,7 +14,7 @@
 //! - The source keeps the log that it has yet to stream, and drops a receiver that lags by more than the limit.
 //!
 //! Exceeding the limit can restart the seeding, so the limit must cover the writes during one seeding. That is why the
-//! default is several gigabytes. Holds are ignored when the disk is short of space.
+//! default is several gigabytes. Holds are ignored when the disk is short of space or crowded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,8 @@ async fn trim(engine: &Engine, core: &Core) -> Result<(), String> {
         return Ok(());
     };
     // When space is short, accepted writes take priority. A seeding can be restarted.
-    let most = if engine.space().level == SpaceLevel::Normal { core.config.seed_hold_bytes } else { 0 };
+    let has_space = engine.space().level == SpaceLevel::Normal && !engine.is_crowded(0);
+    let most = if has_space { core.config.seed_hold_bytes } else { 0 };
     let held = core.seed_holds.lowest(most, |held| engine.journal_bytes_from(LogIndex(held.0.saturating_add(1))));
     let limit = held.map_or(limit.index, |held| held.min(limit.index)).min(checkpointed.index);
     if engine.log_state().last_purged.is_none_or(|purged| purged.index < limit) {

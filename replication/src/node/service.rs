@@ -47,6 +47,8 @@ use crate::types::{self, Entry, RaftVote, TypeConfig};
 
 /// How far a term may be above this node's own.
 const MAX_TERMS_AHEAD: u64 = 1 << 32;
+/// How often a follower asks whether its engine still makes room on the disk.
+const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(5);
 
 /// Runs a forwarded transaction on the merger.
 pub type Forwarder = Arc<dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Result<TxnResponse, Status>> + Send + Sync>;
@@ -152,7 +154,7 @@ impl RaftService {
         let space = self.core.peers.spaces.own();
         wire::AppendResponse {
             result: Some(result),
-            free_disk_bytes: space.free_bytes.unwrap_or(0),
+            free_disk_bytes: space.room_bytes(),
             space_level: number_of(space.level),
         }
     }
@@ -280,6 +282,9 @@ impl RaftService {
             self.check_name(name.as_ref(), message.envelope.as_ref())?;
             let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
             let mut request = self.append_request(message, &mut chain)?;
+            while !request.entries.is_empty() && self.engine.is_making_room() {
+                tokio::time::sleep(ROOM_POLL).await;
+            }
             let refusal = self.fit(&mut request, budget.in_flight());
             if let Some(refusal) = refusal.as_ref().filter(|_| request.entries.is_empty()) {
                 return Err(refusal.clone());

@@ -466,7 +466,9 @@ pub(super) struct ClientContext {
 impl ClientContext {
     /// Records the space level and log position that a response reports.
     pub(super) fn note_response(&self, peer: RaftId, response: &wire::AppendResponse) {
-        self.peers.spaces.record(peer.0, level_of(response.space_level));
+        let level = level_of(response.space_level);
+        self.peers.spaces.record(peer.0, level);
+        self.peers.spaces.record_available(peer.0, level, response.free_disk_bytes);
         if let Some(append_response::Result::Matching(matching)) = &response.result {
             let matching = matching.log_id.map(types::plain_log_id_from_wire);
             self.peers.positions.record(peer, matching, tokio::time::Instant::now());

@@ -584,6 +584,12 @@ impl Consensus for Core {
         self.peers.timings.sync_time(log_id)
     }
 
+    fn quorum_frame_limit(&self) -> u64 {
+        let membership = self.membership();
+        let fresh = self.config.election_timeout.end * 2;
+        self.peers.spaces.frame_limit(self.id, membership.membership().get_joint_config(), fresh)
+    }
+
     fn quorum_space(&self) -> QuorumSpace {
         let membership = self.membership();
         let membership = membership.membership();

@@ -8,6 +8,9 @@
 //!   level counts. A new leader therefore does not start by rejecting transactions.
 //! - A leader that is short of space transfers leadership to a voter that is not; see `cluster::watchdog`.
 //!
+//! A level promises space only for an ordinary frame. So a node also reports its available bytes, and the leader makes no
+//! larger frame than a quorum can store.
+//!
 //! Reports can be stale, so a follower also checks its space before openraft sees a frame (`node::service`). If the
 //! frame does not fit, the follower closes the stream with an error, and the leader retries as for an unreachable peer.
 //! A later rejection is impossible, because a journal error would stop the node.
@@ -15,11 +18,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use calamus_engine::replica::{Space, SpaceLevel};
+use calamus_engine::replica::{LEAST_ORDINARY_FRAME_BYTES, Space, SpaceLevel};
 use parking_lot::Mutex;
 
 /// How long to pause appends to a node that rejected frames for lack of space.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
+
+/// A frame may need three times its size, and a segment.
+const SPACE_PER_FRAME_BYTE: u64 = 4;
 
 #[derive(Clone, Copy)]
 struct SpaceReport {
@@ -32,6 +38,8 @@ struct SpaceReport {
 pub(crate) struct Spaces {
     own: Mutex<Space>,
     reports: Mutex<HashMap<u64, SpaceReport>>,
+    /// The bytes that each peer has last reported as available.
+    available: Mutex<HashMap<u64, u64>>,
     refused: Mutex<HashMap<u64, Instant>>,
 }
 
@@ -59,6 +67,32 @@ impl Spaces {
     /// Records the level that a peer has reported.
     pub(crate) fn record(&self, id: u64, level: SpaceLevel) {
         self.record_at(id, level, Instant::now());
+    }
+
+    /// Records the available bytes that a peer has reported with `level`.
+    pub(crate) fn record_available(&self, id: u64, level: SpaceLevel, bytes: u64) {
+        // An older node reports 0 if its file system does not count its space.
+        let is_unknown = bytes == 0 && level == SpaceLevel::Normal;
+        self.available.lock().insert(id, if is_unknown { u64::MAX } else { bytes });
+    }
+
+    /// The size of the largest frame that the best quorum of each of `voter_sets` has space for, in bytes. This node
+    /// checks its own disk elsewhere.
+    pub(crate) fn frame_limit(&self, this: u64, voter_sets: &[BTreeSet<u64>], fresh: Duration) -> u64 {
+        let available = |id: &u64| {
+            if *id == this {
+                return Some(u64::MAX);
+            }
+            self.level(*id, fresh)?;
+            self.available.lock().get(id).copied()
+        };
+        let of_set = |voters: &BTreeSet<u64>| {
+            let mut answered: Vec<u64> = voters.iter().filter_map(available).collect();
+            answered.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
+            answered.get(voters.len() / 2).copied()
+        };
+        let least = voter_sets.iter().filter_map(of_set).min().unwrap_or(u64::MAX);
+        (least / SPACE_PER_FRAME_BYTE).max(LEAST_ORDINARY_FRAME_BYTES)
     }
 
     fn record_at(&self, id: u64, level: SpaceLevel, at: Instant) {
@@ -127,6 +161,22 @@ mod tests {
         let joint = [[1, 2, 3].into(), [1, 4].into()];
         let spaces = spaces(Normal, &[(2, Normal), (3, Normal), (4, Full)]);
         assert_eq!(spaces.of_quorum(1, &joint, FRESH), (Full, 4), "a joint membership needs both");
+    }
+
+    #[test]
+    fn a_frame_must_fit_on_the_best_quorum() {
+        let limit_mib = |others: &[(u64, u64)]| {
+            let spaces = Spaces::default();
+            for (id, mib) in others {
+                spaces.record(*id, SpaceLevel::NoGrowth);
+                spaces.record_available(*id, SpaceLevel::NoGrowth, mib << 20);
+            }
+            spaces.frame_limit(1, &[[1, 2, 3].into()], FRESH) >> 20
+        };
+        assert_eq!(limit_mib(&[(2, 20), (3, 40)]), 10);
+        assert_eq!(limit_mib(&[(2, 20)]), 5, "the third does not answer");
+        assert_eq!(limit_mib(&[(2, 0), (3, 0)]), 1, "the level decides about ordinary frames");
+        assert!(limit_mib(&[]) > 16, "a missing quorum is not a space problem");
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub mod faults;
 pub mod file;
 pub(crate) mod flags;
 pub(crate) mod security;
+mod sizes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -122,11 +123,13 @@ pub struct NodeConfig {
     /// single client, cross-thread wake-ups cost more than a second thread gains.
     #[arg(long, env = "CALAMUS_WORKERS", default_value_t = default_workers(), value_parser = clap::value_parser!(u8).range(1..=64), value_name = "N")]
     pub workers: u8,
-    /// Start a checkpoint when the journal has grown by this much since the last checkpoint, in MiB.
-    #[arg(long, env = "CALAMUS_CHECKPOINT_MIB", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
+    /// Start a checkpoint when the journal has grown by this much since the last checkpoint, in MiB. Unless it is
+    /// given, it is less on a small disk.
+    #[arg(long, env = "CALAMUS_CHECKPOINT_MIB", default_value_t = sizes::CHECKPOINT_MIB, value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
     pub checkpoint_mib: u32,
-    /// Retain at least this much checkpointed journal for lagging nodes, in MiB.
-    #[arg(long, env = "CALAMUS_RETENTION_MIB", default_value_t = 256, value_name = "MIB")]
+    /// Retain at least this much checkpointed journal for lagging nodes, in MiB. Unless it is given, it is less on a
+    /// small disk.
+    #[arg(long, env = "CALAMUS_RETENTION_MIB", default_value_t = sizes::RETENTION_MIB, value_name = "MIB")]
     pub retention_mib: u32,
     /// Memory for page versions, in MiB. It holds committed pages that are not in the data file yet, and pages that old
     /// snapshots still read.
@@ -139,16 +142,17 @@ pub struct NodeConfig {
     /// one pass.
     #[arg(long, env = "CALAMUS_SCRUB_PASS_S", default_value_t = 86_400, value_parser = clap::value_parser!(u32).range(1..), value_name = "S")]
     pub scrub_pass_s: u32,
-    /// Disk space to preallocate so that this node can finish accepted writes on a full disk, in MiB. A journal segment
-    /// and a large transaction need at least 192.
-    #[arg(long, env = "CALAMUS_RESERVE_MIB", default_value_t = 256, value_name = "MIB")]
+    /// Disk space to preallocate so that this node can finish accepted writes on a full disk, in MiB. Unless it is
+    /// given, it grows with the node's files, up to the default or a sixteenth of the disk.
+    #[arg(long, env = "CALAMUS_RESERVE_MIB", default_value_t = sizes::RESERVE_MIB, value_name = "MIB")]
     pub reserve_mib: u32,
     /// The low mark: accept only deletes and drops when free space, excluding the reserve, falls below this, in MiB.
-    #[arg(long, env = "CALAMUS_SPACE_LOW_MIB", default_value_t = 128, value_name = "MIB")]
+    /// Unless it is given, it is less on a small disk.
+    #[arg(long, env = "CALAMUS_SPACE_LOW_MIB", default_value_t = sizes::SPACE_LOW_MIB, value_name = "MIB")]
     pub space_low_mib: u32,
     /// The high mark: reject writes that grow the database when free space, excluding the reserve, falls below this, in
-    /// MiB. Must be at least the low mark.
-    #[arg(long, env = "CALAMUS_SPACE_HIGH_MIB", default_value_t = 512, value_name = "MIB")]
+    /// MiB. Must be at least the low mark. Unless it is given, it is less on a small disk.
+    #[arg(long, env = "CALAMUS_SPACE_HIGH_MIB", default_value_t = sizes::SPACE_HIGH_MIB, value_name = "MIB")]
     pub space_high_mib: u32,
     /// The minimum election timeout, in milliseconds. The maximum is twice this value.
     #[arg(long, env = "CALAMUS_ELECTION_TIMEOUT_MS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(50..=60_000), value_name = "MS")]

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | the consensus has stopped | probe every few seconds: the database exists, and files can be opened, written and synced |
 //! | the probe succeeds | restart; the backoff doubles with each consecutive restart, up to a minute |
-//! | the cause was unrepaired damage | the new process first asks its peers for a refill: see `startup::refill` |
+//! | the cause was unrepaired damage, or a seed that cannot fit | the new process first asks its peers for a refill: see `startup::refill` |
 //! | the restart fails | retry with backoff; after ten consecutive failures, exit with code 1 |
 //! | the node runs for ten minutes | reset the backoff |
 
@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, OpenMode};
 use calamus_engine::replica::Engine;
+use calamus_replication::cluster::seeding::NO_SPACE_FOR_TWO_COPIES;
 use rustix::io::Errno;
 use tracing::{info, warn};
 
@@ -75,7 +76,7 @@ pub fn is_restart() -> bool {
 /// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus stopped.
 #[must_use]
 pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
-    if names_damage(why) {
+    if names_damage(why) || why.starts_with(NO_SPACE_FOR_TWO_COPIES) {
         return Some(why.to_owned());
     }
     // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that would repair it.

@@ -92,10 +92,11 @@ fn join_timeout(config: &NodeConfig) -> Duration {
     Duration::from_secs(u64::from(config.join_wait_s))
 }
 
-fn options(config: &NodeConfig) -> Result<EngineOptions, Failure> {
+fn options(config: &ServeConfig) -> Result<EngineOptions, Failure> {
     let mut options = EngineOptions::default();
     options.recheck_pages = true;
     options.space = config.space()?;
+    options.fitted = config.fitted();
     options.checkpoint_journal_bytes = u64::from(config.checkpoint_mib) << 20;
     options.version_bytes_limit = (config.versions_mib as usize) << 20;
     options.retention_bytes = u64::from(config.retention_mib) << 20;

@@ -30,6 +30,9 @@
 //! starts on its existing files, since they may need its vote. If it is killed before it asks, it hits the damage
 //! again.
 //!
+//! A node that lags too far, and whose disk cannot hold a seed beside its own files, is refilled too. Only its files are
+//! deleted instead of kept. They hold nothing that is needed: a quorum without this node has applied more.
+//!
 //! Crash safety: the marker `DIR/setting-aside` is written before the first file moves. It records the destination and
 //! the content of `first-start`. Any start that finds the marker finishes the move. The marker is removed after
 //! `first-start` is written, and from then on the node resumes like any interrupted first start.
@@ -41,6 +44,7 @@ use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_engine::OpenError;
 use calamus_proto::v1::{NodeStatus, Position};
+use calamus_replication::cluster::seeding::NO_SPACE_FOR_TWO_COPIES;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -58,8 +62,8 @@ use crate::failure::Failure;
 const MARK: &str = "setting-aside";
 /// The prefix of the numbered folders that hold damaged files.
 const ASIDE: &str = "damaged-";
-/// The space for journal segments that seeding needs in addition to the pages.
-const JOURNAL_BYTES: u64 = 256 << 20;
+/// The space for the first journal segments, which seeding needs in addition to the pages.
+const JOURNAL_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: u64 = 8192;
 /// How long a node whose directory still opens waits for its peers to elect a leader without it, in seconds.
 const ELECTION_WAIT_S: u8 = 5;
@@ -82,13 +86,18 @@ struct RefillMarker {
     to: String,
     /// The `first-start` file to write after the move.
     first_start: FirstStartFile,
+    /// Whether the files are only outdated, and are deleted after the move.
+    #[serde(default)]
+    is_outdated: bool,
 }
 
 /// Sets the damaged files aside if the peers can seed this node, and returns the new `first-start` file. Changes
 /// nothing if a check fails.
 pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<FirstStartFile, Failure> {
     let dir = &config.dir;
-    let what = || format!("the directory {} is damaged beyond repair", dir.display());
+    let is_outdated = why.starts_with(NO_SPACE_FOR_TWO_COPIES);
+    let state = if is_outdated { "outdated" } else { "damaged beyond repair" };
+    let what = || format!("the directory {} is {state}", dir.display());
     let refuse = |more: String, next: &str| Failure::new(what(), format!("{why}; {more}; nothing was changed"), next);
     let Some(known) = ClusterFile::read(disk, dir) else {
         return Err(refuse("the node's identity is unreadable".to_owned(), UNKNOWN));
@@ -99,7 +108,7 @@ pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<F
         return Err(refuse("it knows of no other node that could refill it".to_owned(), ALONE));
     }
     let _lock = lock(disk, dir)?;
-    warn!(dir = %dir.display(), why, "the directory is damaged beyond repair; asking the other nodes for a refill");
+    warn!(dir = %dir.display(), why, "the directory is {state}; asking the other nodes for a refill");
     let others = wait_for_quorum(&known, &hosts, join_timeout(config)).await.map_err(|more| refuse(more, ALONE))?;
     check_member(&known, &others.cluster).map_err(|more| {
         let next = "if it was removed from the cluster, remove the directory; to join again, start the node with a new \
@@ -108,10 +117,10 @@ pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<F
     })?;
     let pages = others.cluster.members.iter().map(|member| member.page_count).max().unwrap_or(0);
     // Include the reserve and the high mark: with less space, this node would make the cluster reject writes.
-    let marks = u64::from(config.reserve_mib) + u64::from(config.space_high_mib);
-    let needed = pages * PAGE_BYTES + JOURNAL_BYTES + (marks << 20);
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
-    if free < needed {
+    let marks = config.fitted().space(config.space()?, free, pages * PAGE_BYTES);
+    let needed = pages * PAGE_BYTES + JOURNAL_BYTES + marks.reserve_bytes + marks.high_bytes;
+    if free < needed && !is_outdated {
         let more =
             format!("a refill needs {} MiB besides the damaged files, and {} are free", needed >> 20, free >> 20);
         let next = "the other nodes have all committed data: free some space (older `damaged-N` folders can be removed), \
@@ -129,7 +138,7 @@ pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<F
         join_as: None,
     };
     let first_start = FirstStartFile { flags, is_refill: true };
-    let mark = RefillMarker { to: free_name(disk, dir).map_err(cannot)?, first_start };
+    let mark = RefillMarker { to: free_name(disk, dir).map_err(cannot)?, first_start, is_outdated };
     small_file::write_json(disk, dir, MARK, &mark).map_err(cannot)?;
     move_all(disk, dir, mark)
 }
@@ -205,11 +214,18 @@ fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStar
         }
         disk.sync_dir(&to)?;
         disk.sync_dir(dir)?;
+        if mark.is_outdated {
+            disk.remove_dir_all(&to)?;
+        }
         small_file::write_json(disk, dir, first_start::FILE, &mark.first_start)?;
         small_file::remove(disk, dir, MARK)
     };
     moved().map_err(|error| cannot_set_aside(dir, &error))?;
-    warn!(to = %dir.join(&mark.to).display(), "the damaged files are set aside; the node rejoins with an empty log");
+    if mark.is_outdated {
+        warn!("the outdated files are removed; the node rejoins with an empty log");
+    } else {
+        warn!(to = %dir.join(&mark.to).display(), "the damaged files are set aside; the node rejoins with an empty log");
+    }
     Ok(mark.first_start)
 }
 

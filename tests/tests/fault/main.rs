@@ -17,6 +17,7 @@ mod reach;
 mod rejoin;
 mod rollback;
 mod seeding;
+mod small_disk;
 mod sources;
 mod stopped;
 mod stream;

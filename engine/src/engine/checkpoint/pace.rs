@@ -137,7 +137,7 @@ impl<'a> WriteThrottle<'a> {
         let mut throttle =
             Self { core, store, began: Instant::now(), pacer: None, checked: 0.into(), synced: 0.into() };
         let limits = PaceLimits {
-            interval_bytes: core.options.checkpoint_journal_bytes,
+            interval_bytes: core.sizes().checkpoint_bytes,
             version_bytes: core.options.version_bytes_limit,
         };
         throttle.pacer = (speed == Speed::Spread).then(|| RefCell::new(Pacer::new(limits, throttle.sample())));
@@ -155,7 +155,7 @@ impl<'a> WriteThrottle<'a> {
             journal_bytes: journal.bytes_written,
             sync: journal.recent_sync,
             version_bytes: self.store.versions.bytes(),
-            urgent: self.core.bell.is_awaited() || self.core.is_short_of_space(self.store),
+            urgent: self.core.bell.is_awaited() || self.core.wants_room(self.store),
         }
     }
 

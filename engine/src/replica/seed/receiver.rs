@@ -21,8 +21,8 @@ use crate::store::meta::NodeMeta;
 use crate::store::{AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file, verified_checksum};
 use crate::tree::page::{PAGE_BYTES, Page};
 
-/// Free space is checked again after this many bytes of frames.
-const SPACE_CHECK_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
+/// Free space is checked again after this many bytes of frames. The smallest segment holds them.
+const SPACE_CHECK_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 1 << 20 };
 
 /// Builds a new generation from a seed stream. Dropping it before the switch removes that generation.
 ///
@@ -233,6 +233,7 @@ impl SeedReceiver {
         data.set_len(u64::from(page_count) * PAGE_BYTES as u64)?;
         let options = self.journal_options();
         let journal = Journal::create(disk.clone(), &Paths::journal(&self.home), checkpoint.log_end(), options)?;
+        journal.limit_room(self.core.sizes().segment_bytes);
         let pages = NewPages::new(SyncSink(data), page_count);
         Ok(PartialSeed { pages, journal, checkpoint, page_count, target: None })
     }
@@ -240,9 +241,10 @@ impl SeedReceiver {
     /// Fails if the seed would take space that this node's accepted writes need. The total size of the frames is
     /// unknown in advance, so the check is repeated as they arrive.
     fn check_space(&self, page_count: u32) -> Result<(), SeedError> {
-        let space = self.core.space(&self.core.store());
-        let segment_bytes = self.core.meta.lock().value.segment_bytes;
-        let wanted = u64::from(page_count) * PAGE_BYTES as u64 + 2 * segment_bytes + space.needed_bytes;
+        let store = self.core.store();
+        let space = self.core.space(&store);
+        let page_bytes = u64::from(page_count) * PAGE_BYTES as u64;
+        let wanted = page_bytes + self.core.seed_journal_bytes(&store) + space.needed_bytes;
         match space.free_bytes {
             Some(free) if free < wanted => {
                 let what = format!("the seed may need {wanted} bytes, but only {free} are free: free some disk space");
@@ -316,6 +318,7 @@ impl SeedReceiver {
         let _maintenance = self.core.maintenance.lock();
         // From now on the new journal may use the node's reserve.
         store.journal.enable_retries(self.core.reserve.clone());
+        store.journal.limit_room(self.core.sizes().segment_bytes);
         let old = self.core.store();
         // Holding this lock until the switch ensures that no frame enters the old journal after the copy.
         let mut current = self.core.store.exclusive();
@@ -387,6 +390,7 @@ impl VerifiedSeed {
         let disk = &receiver.core.disk;
         let data = disk.open(&Paths::data(&receiver.home), OpenMode::Write)?;
         let (journal, _) = Journal::open(disk.clone(), &Paths::journal(&receiver.home), receiver.journal_options())?;
+        journal.limit_room(receiver.core.sizes().segment_bytes);
         let pages = NewPages::complete(SyncSink(data), page_count);
         receiver.phase =
             SeedPhase::Complete(PartialSeed { pages, journal, checkpoint, page_count, target: target.log_id });

@@ -101,6 +101,11 @@ impl Filling {
         self.received
     }
 
+    /// The length of the source's data file, in bytes; 0 before it is known.
+    pub(crate) fn total(&self) -> u64 {
+        self.total
+    }
+
     /// The term of its last entry, if it is verified.
     pub(crate) fn term(&self) -> Option<u64> {
         self.verified_end().map(|last| last.term.0)

@@ -10,6 +10,9 @@
 //! dropped and the seeding restarts, at most once per instruction. An unresponsive source postpones that restart for a
 //! few instructions.
 //!
+//! A disk may hold the database only once. The seeding then never fits, so the node stops its consensus with
+//! [`NO_SPACE_FOR_TWO_COPIES`]. It cannot remove its files itself: its votes and acknowledgements rely on them.
+//!
 //! The leader receives progress reports during both the transfer and the verification, and times out without them.
 
 use std::ops::ControlFlow;
@@ -28,11 +31,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::SeedingError;
 use super::archive::SeedArchive;
 use super::filling::{Filling, SeedMonitor};
 use super::order::{Origin, SeedFrom, origins};
 use super::state::{Running, Seeding};
+use super::{NO_SPACE_FOR_TWO_COPIES, SeedingError};
 use crate::raft::core::Core;
 use crate::raft::state_machine::{Seeded, Ticket};
 use crate::types::{self, RaftVote, TypeConfig};
@@ -126,6 +129,15 @@ impl Job {
         let mut filling = self.filling().await.map_err(types::unavailable)?;
         tracing::info!(from = %self.from, at_least = %self.at_least, received = filling.received(), "this node seeds itself");
         let filled = self.fill(&mut filling).await;
+        if filling.is_gone() && filling.total() > 0 && self.engine.fits_only_in_place(filling.total()) {
+            let why = format!(
+                "{NO_SPACE_FOR_TWO_COPIES}: this node lags too far and must be seeded with {} MiB. Its own files are \
+                 outdated; it rejoins without them once the other nodes have a quorum",
+                filling.total() >> 20
+            );
+            self.core.shutdown(&why).await;
+            return Err(Status::unavailable(why));
+        }
         let later = filling.term().is_some_and(|term| term > self.vote.leader_id.term);
         if filled.is_err() || later || self.outvoted().is_some() || self.report.sender.is_closed() {
             self.running.keep(filling, self.core.config.seed_keep);

@@ -61,6 +61,10 @@ pub use crate::raft::state_machine::Seeded;
 pub use order::SeedFrom;
 pub(crate) use wire::{from_wire, resume_to_wire};
 
+/// Begins the reason with which a node stops its consensus when its disk cannot hold a seed beside its outdated files.
+/// The caller may then remove those files, and let the node join again under a new raft id.
+pub const NO_SPACE_FOR_TWO_COPIES: &str = "the disk has no space for a second copy of the database";
+
 /// Why a seeding failed or was interrupted.
 #[derive(Debug, thiserror::Error)]
 pub enum SeedingError {

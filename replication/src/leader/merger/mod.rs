@@ -37,6 +37,7 @@
 
 mod chain;
 mod options;
+mod room;
 mod stage;
 mod times;
 mod worker;

@@ -116,7 +116,8 @@ impl Worker {
         let term = self.staging_term()?;
         let may = !self.queue.is_empty()
             && self.chain.has_capacity(term, self.options.pipeline_batches, self.options.pipeline_bytes)
-            && self.confirm.held_bytes() < self.options.held_result_bytes;
+            && self.confirm.held_bytes() < self.options.held_result_bytes
+            && self.has_room_to_pipeline();
         may.then_some(term)
     }
 
@@ -143,7 +144,7 @@ impl Worker {
             Ok(None) => return self.wait_for_memory(),
             Err(error) => return self.refuse_queue(&batch_fault(error)),
         };
-        batch.limit_record(self.options.record_bytes);
+        self.limit_record(&mut batch);
         self.layers.begin_batch(&batch);
         let (now, wall_micros) = (Duration::from_micros(self.uptime_micros()), self.options.clock.micros());
         self.layers.describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
@@ -364,7 +365,7 @@ impl Worker {
             }
             Err(error) => {
                 self.forget_batch(&answers);
-                self.fail(answers, batch_fault(error));
+                self.fail(answers, self.seal_fault(error));
             }
         }
     }

@@ -67,6 +67,8 @@ pub(super) struct Worker {
     pub(super) found_long: bool,
     /// The space shortage, if any. Refreshed for each batch.
     pub(super) shortage: Option<Shortage>,
+    /// The limit of a record on disks with enough space, in bytes. Refreshed for each batch.
+    pub(super) largest_record_bytes: usize,
     changes: WatchStream<Leadership>,
     leadership: Leadership,
     mode: Mode,
@@ -108,6 +110,7 @@ impl Worker {
             one_by_one: 0,
             found_long: false,
             shortage: None,
+            largest_record_bytes: 0,
             changes,
             leadership: Leadership::Following { term: Term(0), leader: None },
             mode: Mode::Following,
