@@ -6,6 +6,7 @@
 //! - A leader's message must carry that leader's own vote.
 //! - The term must be plausible, because an adopted vote is permanent.
 //! - Every frame must pass the [`ChainCheck`].
+//! - No entry may contradict one that this node has applied; see `raft::lost_writes`.
 //! - Records must fit on the disk, because a journal error would stop the node. The service accepts the frames that fit
 //!   and then ends the stream with `RESOURCE_EXHAUSTED`. The leader retries after a pause. Blank and membership entries
 //!   always fit and are always accepted, so that a new leader can commit its first entry.
@@ -14,7 +15,7 @@
 
 use std::sync::Arc;
 
-use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId};
+use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId, Term};
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
@@ -40,11 +41,14 @@ use crate::consensus::ReadIndexError;
 use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
+use crate::raft::lost_writes;
 use crate::raft::space::number_of;
 use crate::types::{self, Entry, RaftVote, TypeConfig};
 
 /// How far a term may be above this node's own.
 const MAX_TERMS_AHEAD: u64 = 1 << 32;
+/// How often a follower asks whether its engine still makes room on the disk.
+const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(5);
 
 /// Runs a forwarded transaction on the merger.
 pub type Forwarder = Arc<dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Result<TxnResponse, Status>> + Send + Sync>;
@@ -132,6 +136,8 @@ impl RaftService {
         if newest.is_some_and(|term| term > vote.leader_id.term) {
             return Err(Status::data_loss(format!("the leader of vote {vote} sends an entry of a later term")));
         }
+        let log_ids = previous.into_iter().chain(frames.iter().map(Frame::log_id));
+        lost_writes::check(&self.engine, &self.core, Term(vote.leader_id.term), log_ids)?;
         let entries = frames.into_iter().map(|frame| {
             let log_id = frame.log_id();
             Entry::from_frame(frame).map_err(|error| Status::data_loss(format!("frame {log_id}: {error}")))
@@ -148,7 +154,7 @@ impl RaftService {
         let space = self.core.peers.spaces.own();
         wire::AppendResponse {
             result: Some(result),
-            free_disk_bytes: space.free_bytes.unwrap_or(0),
+            free_disk_bytes: space.room_bytes(),
             space_level: number_of(space.level),
         }
     }
@@ -276,6 +282,9 @@ impl RaftService {
             self.check_name(name.as_ref(), message.envelope.as_ref())?;
             let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
             let mut request = self.append_request(message, &mut chain)?;
+            while !request.entries.is_empty() && self.engine.is_making_room() {
+                tokio::time::sleep(ROOM_POLL).await;
+            }
             let refusal = self.fit(&mut request, budget.in_flight());
             if let Some(refusal) = refusal.as_ref().filter(|_| request.entries.is_empty()) {
                 return Err(refusal.clone());
