@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`Disk`], [`DiskFile`] | the interface |
 //! | [`RealDisk`], [`FileMap`] | real files, with direct I/O and memory maps |
+//! | [`private`] | creates files and directories that only their owner can use, as [`RealDisk`] does |
 //! | [`DiskInFront`], [`FileInFront`] | wrap a disk and override some of its calls |
 //! | `sim` (a default feature) | disks that simulate crashes, inject faults or count writes |
 //! | [`ids`], [`error`], [`le`] | typed identifiers, the storage error, little-endian integers |
@@ -35,6 +36,7 @@ pub mod ids;
 pub mod le;
 mod map_fault;
 mod mmap;
+pub mod private;
 mod rate;
 mod real;
 #[cfg(feature = "sim")]
@@ -82,6 +84,15 @@ pub enum OpenMode {
     CreateNew,
 }
 
+/// How a file is locked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LockMode {
+    /// Together with any number of other shared locks.
+    Shared,
+    /// With no other lock.
+    Exclusive,
+}
+
 /// A file system as the engine uses it.
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file.
@@ -105,6 +116,14 @@ pub trait Disk: Send + Sync + 'static {
     /// Like [`Self::lock`], for a process that only reads. Also works on a read-only file system.
     fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         self.lock(path)
+    }
+    /// Locks an existing file until the guard is dropped, or the process ends. Returns `None` if another lock is in the
+    /// way. It changes nothing, so it also works on a read-only file system.
+    ///
+    /// A disk without locks grants every request. That is the default.
+    fn lock_file(&self, path: &Path, mode: LockMode) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+        let _ = (path, mode);
+        Ok(Some(Box::new(())))
     }
     /// Free bytes on the file system that holds `path`.
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError>;

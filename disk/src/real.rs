@@ -30,12 +30,12 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::error::StorageError;
-use crate::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode, write_in_folios, zeros};
+use crate::{BLOCK_BYTES, Disk, DiskFile, FileMap, LockMode, OpenMode, private, write_in_folios, zeros};
 
 /// How many parts one `pwritev` takes (Linux' `IOV_MAX`).
 const PARTS_PER_WRITE: usize = 1024;
 
-/// The operating system's files.
+/// The operating system's files. The files and directories that it creates are [private].
 #[derive(Clone, Copy, Default, Debug)]
 #[non_exhaustive]
 pub struct RealDisk;
@@ -50,7 +50,7 @@ impl RealDisk {
     /// Like [`Disk::open`], but returns the concrete type.
     pub(super) fn open_file(path: &Path, mode: OpenMode) -> Result<RealFile, StorageError> {
         let (may_write, create) = (mode != OpenMode::Read, mode == OpenMode::CreateNew);
-        let file = OpenOptions::new().read(true).write(may_write).create_new(create).open(path);
+        let file = private::options().read(true).write(may_write).create_new(create).open(path);
         let file = file.map_err(failed(path, if create { "create" } else { "open" }))?;
         let direct = if mode == OpenMode::WriteBlocks { DirectFile::open(path) } else { None };
         let (past_cache, write_past_cache) = Default::default();
@@ -85,7 +85,7 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
-        std::fs::create_dir_all(path).map_err(failed(path, "create directory"))
+        private::create_dir_all(path).map_err(failed(path, "create directory"))
     }
 
     fn list_dir(&self, path: &Path) -> Result<Vec<String>, StorageError> {
@@ -119,7 +119,7 @@ impl Disk for RealDisk {
     /// Locks the file `lock` in a directory, or else `path` itself. Creates the file if necessary.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let path = lock_file(path);
-        let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path);
+        let file = private::options().create(true).truncate(false).read(true).write(true).open(&path);
         flock(file.map_err(failed(&path, "lock"))?, &path, FlockOperation::NonBlockingLockExclusive)
     }
 
@@ -138,6 +138,24 @@ impl Disk for RealDisk {
             Ok(file) => flock(file, &path, FlockOperation::NonBlockingLockShared),
             Err(error) if error.kind() == NotFound => Ok(Some(Box::new(()))),
             Err(error) => Err(StorageError::io(path, 0, "lock", &error)),
+        }
+    }
+
+    fn lock_file(&self, path: &Path, mode: LockMode) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+        let (opened, how) = match mode {
+            LockMode::Shared => (File::open(path), FlockOperation::NonBlockingLockShared),
+            LockMode::Exclusive => {
+                // NFS grants an exclusive lock only on a file that is open for writing.
+                let writable = OpenOptions::new().write(true).open(path);
+                (writable.or_else(|_| File::open(path)), FlockOperation::NonBlockingLockExclusive)
+            }
+        };
+        let file = opened.map_err(failed(path, "lock"))?;
+        match rustix::fs::flock(&file, how) {
+            // The errors come from file systems that have no locks.
+            Ok(()) | Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(Some(Box::new(file))),
+            Err(Errno::WOULDBLOCK) => Ok(None),
+            Err(error) => Err(StorageError::io(path, 0, "lock", &error.into())),
         }
     }
 

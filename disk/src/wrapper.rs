@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::StorageError;
-use crate::{Disk, DiskFile, FileMap, OpenMode, write_in_folios, write_zeros_in_parts};
+use crate::{Disk, DiskFile, FileMap, LockMode, OpenMode, write_in_folios, write_zeros_in_parts};
 
 type Result<T> = std::result::Result<T, StorageError>;
 
@@ -40,6 +40,7 @@ macro_rules! forward_disk_methods {
             fn sync_dir(path: &Path) -> Result<()>;
             fn lock(path: &Path) -> Result<Option<Box<dyn Send + Sync>>>;
             fn lock_to_read(path: &Path) -> Result<Option<Box<dyn Send + Sync>>>;
+            fn lock_file(path: &Path, mode: LockMode) -> Result<Option<Box<dyn Send + Sync>>>;
             fn free_bytes(path: &Path) -> Result<u64>;
         }
     };
