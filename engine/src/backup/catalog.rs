@@ -19,7 +19,7 @@
 //!
 //! Only whole chains expire, because each backup depends on the earlier ones. The oldest chain is removed first, and
 //! the newest is always kept. Within a chain the newest backup is removed first, so a crash leaves a shorter chain and
-//! a leftover.
+//! a leftover. An expiry ends at the first chain that is being read ([`super::locks`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,11 +30,18 @@ use super::Backups;
 use super::chunk::{PART_HEADER_BYTES, part_header};
 use super::error::ChainError;
 use super::id::BackupId;
+use super::locks::Removal;
 use super::manifest::{BackupKind, Manifest};
-use super::store::{BackupStore, ObjectInfo};
+use super::store::{BackupStore, ObjectInfo, StoreError};
 
 /// Enough for the manifest of a 64 TiB backup.
 const MAX_MANIFEST_BYTES: u64 = 256 << 20;
+
+/// How often a listing that finds problems is made, if the store keeps changing.
+const LIST_ATTEMPTS: usize = 5;
+
+/// The most by which a scheduled backup may seem early, because the one before it was slow to start.
+const MAX_JITTER: Duration = Duration::from_secs(60);
 
 /// A backup with a valid manifest, whose parts exist and have the right lengths.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -156,6 +163,17 @@ pub struct ExpireReport {
     pub bytes: u64,
     /// The full backup of each remaining chain.
     pub kept: Vec<BackupId>,
+    /// The full backup of a chain that was due, and stays with all newer ones because another process reads it. A dry
+    /// run does not look for readers.
+    pub being_read: Option<BackupId>,
+}
+
+impl ExpireReport {
+    /// Adds a chain, in the order of removal.
+    fn add(&mut self, chain: &Chain) {
+        self.removed.extend(chain.backups.iter().rev().map(|backup| backup.manifest.backup_id()));
+        self.bytes += chain.stored_bytes();
+    }
 }
 
 impl Backups {
@@ -164,8 +182,35 @@ impl Backups {
     /// # Errors
     /// If the store cannot be read. Damaged backups are reported in the catalog instead.
     pub fn list(&self) -> Result<Catalog, ChainError> {
+        self.list_reporting(&|| {})
+    }
+
+    /// Like [`Self::list`], but calls `on_answer` whenever the store has answered. That tells a slow store from a hung
+    /// one.
+    ///
+    /// # Errors
+    /// See [`Self::list`].
+    pub fn list_reporting(&self, on_answer: &dyn Fn()) -> Result<Catalog, ChainError> {
+        let mut objects = self.store.list("")?;
+        let mut catalog = self.read_catalog(&objects, on_answer)?;
+        // A listing is not atomic, so a backup that is being written or removed can look damaged.
+        for _ in 1..LIST_ATTEMPTS {
+            if catalog.problems.is_empty() {
+                break;
+            }
+            let again = self.store.list("")?;
+            if again == objects {
+                break;
+            }
+            objects = again;
+            catalog = self.read_catalog(&objects, on_answer)?;
+        }
+        Ok(catalog)
+    }
+
+    fn read_catalog(&self, objects: &[ObjectInfo], on_answer: &dyn Fn()) -> Result<Catalog, ChainError> {
         let mut folders: BTreeMap<BackupId, Vec<ObjectInfo>> = BTreeMap::new();
-        for object in self.store.list("")? {
+        for object in objects.iter().cloned() {
             // Ignore unrelated objects.
             let id = object.name.split_once('/').and_then(|(folder, _)| BackupId::parse(folder));
             if let Some(id) = id {
@@ -175,7 +220,10 @@ impl Backups {
         let mut catalog = Catalog::default();
         let mut backups = Vec::new();
         for (id, objects) in folders {
+            on_answer();
             let folder = match classify(&*self.store, &id, &objects) {
+                // An expiry has removed the backup since it was listed.
+                Err(ChainError::Store(StoreError::NotFound { name })) if self.store.list(&name)?.is_empty() => continue,
                 Err(ChainError::Damaged { object, what }) => Folder::Problem(object, what),
                 folder => folder?,
             };
@@ -193,34 +241,57 @@ impl Backups {
         Ok(catalog)
     }
 
-    /// Removes the chains that exceed either limit of `keep`. Also finishes interrupted removals, and removes
-    /// interrupted backups that are older than the newest backup. With `dry_run`, only returns the report.
+    /// Removes the chains that exceed either limit of `keep`, but none that is being read. Also finishes interrupted
+    /// removals, and removes interrupted backups that are older than the newest backup. With `dry_run`, only returns
+    /// the report.
     ///
     /// # Errors
     /// If the store fails. The remaining backups are consistent, and the call can be repeated.
     pub fn expire(&self, keep: Keep, dry_run: bool) -> Result<ExpireReport, ChainError> {
+        self.expire_by_period(keep, Duration::ZERO, dry_run)
+    }
+
+    /// Like [`Self::expire`], for a schedule with a full backup every `period`. The chains that start within one period
+    /// count as one for [`Keep::chains`], so further full backups do not shorten the history that is kept.
+    ///
+    /// # Errors
+    /// See [`Self::expire`].
+    pub fn expire_by_period(&self, keep: Keep, period: Duration, dry_run: bool) -> Result<ExpireReport, ChainError> {
         let catalog = self.list()?;
         let mut report = ExpireReport::default();
         let newest = catalog.chains.iter().map(|chain| chain.newest().manifest.backup_id()).max();
         // An interrupted backup resumes only if it is newer than every complete backup.
         let useless = |leftover: &&Leftover| leftover.expired || Some(&leftover.id) < newest.as_ref();
         for leftover in catalog.leftovers.iter().filter(useless) {
+            if !dry_run {
+                self.remove(&leftover.id)?;
+            }
             report.removed.push(leftover.id.clone());
             report.bytes += leftover.bytes;
         }
-        let now = self.clock.wall_micros();
-        let began = start_times(&catalog.chains, now);
+        let due = count_due(&catalog.chains, keep, period, self.clock.wall_micros());
         for (number, chain) in catalog.chains.iter().enumerate() {
-            if is_kept(&began[number + 1..], keep, now) {
-                report.kept.push(chain.full().backup_id());
+            let full = chain.full().backup_id();
+            if number >= due || report.being_read.is_some() {
+                report.kept.push(full);
                 continue;
             }
-            report.removed.extend(chain.backups.iter().rev().map(|backup| backup.manifest.backup_id()));
-            report.bytes += chain.stored_bytes();
-        }
-        if !dry_run {
-            for id in &report.removed {
-                self.remove(id)?;
+            if dry_run {
+                report.add(chain);
+                continue;
+            }
+            match self.lock_for_removal(&full)? {
+                Removal::Allowed(_lock) => {
+                    for backup in chain.backups.iter().rev() {
+                        self.remove(&backup.manifest.backup_id())?;
+                    }
+                    report.add(chain);
+                }
+                Removal::Refused => {
+                    report.kept.push(full.clone());
+                    report.being_read = Some(full);
+                }
+                Removal::Done => {}
             }
         }
         Ok(report)
@@ -384,10 +455,37 @@ fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
     began
 }
 
-/// Whether to keep a chain, given the start times of the newer chains. A chain is needed for all points before the
-/// start of the next.
-fn is_kept(newer: &[u64], keep: Keep, now_micros: u64) -> bool {
-    let Some(until) = newer.first() else { return true };
-    let by_count = keep.chains.is_none_or(|most| newer.len() < most);
-    by_count && keep.age.is_none_or(|most| Duration::from_micros(now_micros - until) <= most)
+/// The number of oldest chains that exceed a limit of `keep`. The newest is never among them.
+fn count_due(chains: &[Chain], keep: Keep, period: Duration, now_micros: u64) -> usize {
+    let began = start_times(chains, now_micros);
+    let mut due = 0;
+    if let Some(most) = keep.age {
+        // A chain is needed for all points before the start of the next.
+        let is_too_old = |next: &&u64| Duration::from_micros(now_micros - **next) > most;
+        due = began.iter().skip(1).take_while(is_too_old).count();
+    }
+    if let Some(most) = keep.chains {
+        let firsts = first_chains_of_periods(chains, &began, period);
+        let oldest_kept = firsts.len().saturating_sub(most.max(1));
+        due = due.max(firsts.get(oldest_kept).copied().unwrap_or(0));
+    }
+    due
+}
+
+/// The numbers of the chains that open a period: the oldest, and each that starts a whole `period` after the last such
+/// one. The count of chains removes whole periods, so the others keep their bounds from one expiry to the next.
+fn first_chains_of_periods(chains: &[Chain], began: &[u64], period: Duration) -> Vec<usize> {
+    let shortest = period - (period / 10).min(MAX_JITTER);
+    let mut firsts = Vec::new();
+    let mut opened_micros = None;
+    for (number, chain) in chains.iter().enumerate() {
+        // The id has the start of the full backup, however long that took. `began` corrects a clock that was ahead.
+        let start_micros = chain.full().backup_id().micros().min(began[number]);
+        let is_within = |opened: u64| Duration::from_micros(start_micros.saturating_sub(opened)) < shortest;
+        if !opened_micros.is_some_and(is_within) {
+            firsts.push(number);
+            opened_micros = Some(start_micros);
+        }
+    }
+    firsts
 }

@@ -53,7 +53,7 @@ impl BackupId {
     }
 
     /// Microseconds since 1970.
-    fn micros(&self) -> u64 {
+    pub(super) fn micros(&self) -> u64 {
         let number = |range: std::ops::Range<usize>| self.0[range].parse::<u64>().expect("checked when it was parsed");
         let days = days_until(number(0..4), number(4..6), number(6..8));
         let second = number(9..11) * 3600 + number(11..13) * 60 + number(13..15);

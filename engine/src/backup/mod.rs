@@ -30,6 +30,7 @@
 //! | `reader` | read a backup and check it against its manifest |
 //! | `restore/` | restore, verify or seed from a chain; recover a cluster from a surviving node |
 //! | `catalog` | list and expire backups |
+//! | `locks` | keep an expiry from removing what is being read |
 //! | `id`, `manifest`, `chunk` | formats: names, JSON objects, parts and chunks |
 //! | `store` | the object store interface, and its implementation for directories |
 //! | `progress` | the clock, progress reports and the rate limit |
@@ -39,6 +40,7 @@ mod chunk;
 mod error;
 mod follow;
 mod id;
+mod locks;
 mod manifest;
 mod progress;
 mod reader;
@@ -59,9 +61,13 @@ mod follow_test;
 #[cfg(test)]
 mod keep_test;
 #[cfg(test)]
+mod locks_test;
+#[cfg(test)]
 mod manifest_test;
 #[cfg(test)]
 mod model_test;
+#[cfg(test)]
+mod periods_test;
 #[cfg(test)]
 mod proof_test;
 #[cfg(test)]
@@ -75,6 +81,7 @@ mod survivor_test;
 
 use std::sync::Arc;
 
+pub use calamus_disk::LockMode;
 pub use catalog::{Backup, BackupProblem, Catalog, Chain, ExpireReport, Keep, Leftover};
 pub use error::{BackupError, ChainError, RestoreError};
 pub use follow::{Followed, Follower};
@@ -84,7 +91,7 @@ pub use progress::{BackupProgress, Clock, OnProgress, Stage, SystemClock};
 pub use restore::fork::ForkPoint;
 pub use restore::survivor::{RecoverReport, SurvivorReport, examine, recover};
 pub use restore::{NewNode, OnPiece, RestoreOptions, RestorePoint, RestoreReport, VerifyReport};
-pub use store::{BackupStore, DirectoryStore, ObjectInfo, ObjectWriter, StoreError};
+pub use store::{BackupStore, DirectoryStore, ObjectInfo, ObjectLock, ObjectWriter, StoreError};
 pub use writer::{BackupReport, WhyFull};
 
 #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! The interface to backup storage, and its implementation for directories.
 //!
-//! [`BackupStore`] requires no more than a bucket offers: no append, rename or lock. An object appears atomically under
+//! [`BackupStore`] requires no more than a bucket offers: no append and no rename. An object appears atomically under
 //! its name. Parts have a bounded size and are streamed in pieces of at most a few MiB. Manifests are small and are
 //! written in one call. When a manifest is replaced, a reader sees either the old or the new version.
 //!
@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
-use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
+use calamus_disk::{
+    BLOCK_BYTES, Disk, DiskFile, LockMode, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable,
+};
 
 /// An entry in a listing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -74,7 +76,27 @@ pub trait BackupStore: Send + Sync {
 
     /// Deletes an object, if it exists, and any unfinished write of it. Durable on return.
     fn delete(&self, name: &str) -> Result<(), StoreError>;
+
+    /// Locks an object against other processes, until the result is dropped. Returns `None` if another lock is in the
+    /// way. The lock of a process that has died must end by itself. A lock does not prevent any other call.
+    ///
+    /// The default grants every request, so in such a store an expiry does not wait for readers.
+    fn lock(&self, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, StoreError> {
+        let _ = (name, mode);
+        Ok(Some(Box::new(())))
+    }
+
+    /// Frees the space of writes that a killed process has left unfinished. `is_abandoned` gets the name of each such
+    /// object, and must refuse those that a live process may be writing. It may be asked first about a whole folder, as
+    /// `FOLDER/`. The default does nothing.
+    fn discard_unfinished(&self, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
+        let _ = is_abandoned;
+        Ok(())
+    }
 }
+
+/// A lock from [`BackupStore::lock`]. Dropping it releases the lock.
+pub type ObjectLock = Box<dyn Send + Sync>;
 
 /// An object being written. If it is dropped unfinished, it never becomes visible.
 pub trait ObjectWriter: Send {
@@ -95,7 +117,10 @@ const _: () = assert!((PIECE_BYTES as u64).is_multiple_of(BLOCK_BYTES), "only wh
 ///
 /// An object is written as `NAME.partial`, synced and renamed; then its folder is synced. A crash leaves the new object
 /// if the rename is durable, and otherwise the previous state. Listings omit partial files. The next write or deletion
-/// of the object removes them.
+/// of the object removes them, and so does [`BackupStore::discard_unfinished`].
+///
+/// A lock is the operating system's lock on the object's file. It needs no right to write, lasts while its process is
+/// paused, and ends when the process does.
 ///
 /// A folder is made durable before its first object is written, and is removed with its last object. An empty folder
 /// left by a crash is ignored.
@@ -140,11 +165,41 @@ impl DirectoryStore {
             if self.names(&target)?.is_some() {
                 self.list_in(&target, &format!("{name}/"), found)?;
             } else if target.extension().is_none_or(|extension| extension != PARTIAL) {
-                let bytes = self.open(&name)?.len()?;
-                found.push(ObjectInfo { name, bytes });
+                match self.open(&name) {
+                    Ok(file) => found.push(ObjectInfo { name, bytes: file.len()? }),
+                    // Another process has just removed it.
+                    Err(StoreError::NotFound { .. }) => {}
+                    Err(error) => return Err(error),
+                }
             }
         }
         Ok(())
+    }
+
+    /// Removes the abandoned partial files of one folder, and the folder if it has nothing else.
+    fn discard_in(&self, folder: &str, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
+        let path = self.path_of(folder);
+        let Some(entries) = self.names(&path)? else { return Ok(()) };
+        let mut left = entries.len();
+        for entry in &entries {
+            let Some(object) = entry.strip_suffix(".partial") else { continue };
+            if is_abandoned(&format!("{folder}/{object}")) {
+                unless_gone(self.disk.remove_file(&path.join(entry)))?;
+                left -= 1;
+            }
+        }
+        if left == 0 {
+            unless_gone(self.disk.remove_dir_all(&path))?;
+        }
+        Ok(())
+    }
+}
+
+/// Ignores that another process was first to remove a file or folder.
+fn unless_gone(result: Result<(), StorageError>) -> Result<(), StorageError> {
+    match result {
+        Err(StorageError::Io { kind: ErrorKind::NotFound, .. }) => Ok(()),
+        other => other,
     }
 }
 
@@ -199,14 +254,33 @@ impl BackupStore for DirectoryStore {
         let folder = target.parent().expect("objects are inside the root");
         for path in [target.with_added_extension(PARTIAL), target.clone()] {
             if self.disk.exists(&path)? {
-                self.disk.remove_file(&path)?;
+                unless_gone(self.disk.remove_file(&path))?;
             }
         }
         let Some(left) = self.names(folder)? else { return Ok(()) };
         self.disk.sync_dir(folder)?;
         if left.iter().all(|name| name.ends_with(".partial")) && folder != self.root {
-            self.disk.remove_dir_all(folder)?;
+            unless_gone(self.disk.remove_dir_all(folder))?;
             self.disk.sync_dir(folder.parent().expect("folders are inside the root"))?;
+        }
+        Ok(())
+    }
+
+    fn lock(&self, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, StoreError> {
+        match self.disk.lock_file(&self.path_of(name), mode) {
+            Err(StorageError::Io { kind: ErrorKind::NotFound, .. }) => {
+                Err(StoreError::NotFound { name: name.to_owned() })
+            }
+            locked => Ok(locked?),
+        }
+    }
+
+    fn discard_unfinished(&self, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
+        for folder in self.names(&self.root)?.unwrap_or_default() {
+            // The directory may also hold folders that are not ours.
+            if is_abandoned(&format!("{folder}/")) {
+                self.discard_in(&folder, is_abandoned)?;
+            }
         }
         Ok(())
     }

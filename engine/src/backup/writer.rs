@@ -13,6 +13,8 @@
 //! 4. Delete surplus parts of earlier attempts.
 //! 5. Write the manifest. The backup now exists. After an earlier crash, it resumes and chooses a new end.
 //! 6. Delete `progress`. If a crash leaves it next to the manifest, it is ignored.
+//! 7. Discard the unfinished writes that killed processes have left in this backup and in older ones. No writer
+//!    continues those. After a crash, the next backup does this.
 //!
 //! Memory holds one raw chunk, one compressed chunk, the source's read-ahead and the store's write buffer: a few MiB,
 //! or three times the largest frame.
@@ -97,6 +99,8 @@ pub struct BackupReport {
     pub resumed: bool,
     /// Why an interrupted backup could not resume, if there was one.
     pub begun_anew_because: Option<String>,
+    /// Whether the store held interrupted backups or removals. [`Backups::expire`] removes those that are useless now.
+    pub found_leftovers: bool,
 }
 
 impl Backups {
@@ -134,7 +138,8 @@ impl Backups {
             writer.copy_frames(engine, until, &pin, &mut meter)?;
             self.publish(backup.insert(writer.manifest(as_of_micros)))?;
         }
-        Ok(BackupReport { backup, full_because: None, resumed: false, begun_anew_because: None })
+        let found_leftovers = !catalog.leftovers.is_empty();
+        Ok(BackupReport { backup, full_because: None, resumed: false, begun_anew_because: None, found_leftovers })
     }
 
     /// Lists the backups. Fails if they belong to another database or cluster.
@@ -188,7 +193,14 @@ impl Backups {
             self.close_chain(engine, previous, &manifest, &mut meter)?;
         }
         self.publish(&manifest)?;
-        Ok(BackupReport { backup: Some(manifest), full_because: Some(why), resumed, begun_anew_because })
+        let found_leftovers = !catalog.leftovers.is_empty();
+        Ok(BackupReport {
+            backup: Some(manifest),
+            full_because: Some(why),
+            resumed,
+            begun_anew_because,
+            found_leftovers,
+        })
     }
 
     /// The newest interrupted full backup of this cluster, if it is newer than every complete backup.
@@ -267,7 +279,7 @@ impl Backups {
         }
     }
 
-    /// Steps 4 to 6.
+    /// Steps 4 to 7.
     fn publish(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let id = manifest.backup_id();
         let parts = (1..=manifest.parts.len()).map(|number| id.part_name(number));
@@ -276,7 +288,16 @@ impl Backups {
             self.store.delete(&object.name)?;
         }
         self.store.put(&id.manifest_name(), &manifest.encode())?;
-        Ok(self.store.delete(&id.progress_name())?)
+        self.store.delete(&id.progress_name())?;
+        let is_abandoned = |name: &str| {
+            let owner = name.split_once('/').and_then(|(folder, _)| BackupId::parse(folder));
+            // An expiry may be writing its mark right now.
+            owner.is_some_and(|owner| owner <= id && name != owner.expired_name())
+        };
+        if let Err(error) = self.store.discard_unfinished(&is_abandoned) {
+            tracing::warn!(%error, "cannot discard the unfinished writes of earlier backups; the next backup tries again");
+        }
+        Ok(())
     }
 
     /// Makes a growing backup final, so that an increment can refer to its manifest by hash.

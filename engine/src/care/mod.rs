@@ -32,5 +32,5 @@ mod salvage_test;
 pub use check::{DirectoryReport, check_directory};
 pub use finding::{Finding, FindingKind};
 pub use page::{LeafEntry, PageContent, PageReport, inspect_page};
-pub use salvage::{Lost, SalvageError, SalvageReport, Salvaged, salvage};
+pub use salvage::{Lost, SalvageError, SalvageReport, Salvaged, salvage, salvage_until};
 pub use state::OfflineState;

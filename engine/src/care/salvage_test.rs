@@ -267,6 +267,29 @@ fn an_unusable_destination_and_an_open_source_are_rejected() {
     assert!(!fixture.to.exists());
 }
 
+#[test]
+fn a_stopped_salvage_leaves_nothing() {
+    let (fixture, _) = fixture();
+    let stopped = super::salvage_until(&real(), &fixture.from, &fixture.to, &mut |_| {}, || true);
+    assert!(matches!(stopped, Err(SalvageError::Stopped)), "{stopped:?}");
+    assert!(!fixture.to.exists() && !fixture.to.with_added_extension("salvage").exists());
+}
+
+#[test]
+fn the_folder_of_a_dead_salvage_is_removed_and_that_of_a_live_one_is_not() {
+    let (fixture, _) = fixture();
+    let unfinished = fixture.to.with_added_extension("salvage");
+    fs::create_dir(&unfinished).unwrap();
+    let marker = fs::File::create(unfinished.join("salvaging")).unwrap();
+    marker.lock().unwrap();
+    let refused = salvage(&real(), &fixture.from, &fixture.to, &mut |_| {});
+    assert!(matches!(refused, Err(SalvageError::Unfinished(_))), "{refused:?}");
+    assert!(unfinished.exists());
+    marker.unlock().unwrap();
+    salvage(&real(), &fixture.from, &fixture.to, &mut |_| {}).unwrap();
+    assert!(!unfinished.exists() && !fixture.to.join("salvaging").exists());
+}
+
 /// The disk fills up at different points of the salvage.
 #[test]
 fn a_failed_salvage_leaves_no_files() {

@@ -2,7 +2,7 @@
 //!
 //! A restore selects backups (`plan.rs`), replays them into a new generation (`build.rs`), starts a new timeline
 //! (`fork.rs`) and switches to the new generation. `survivor.rs` does the same with a node's own files as the source.
-//! Verification is the same replay with the output discarded.
+//! Verification is the same replay with the output discarded. All three lock what they read ([`super::locks`]).
 
 mod build;
 pub(super) mod fork;
@@ -19,9 +19,10 @@ use calamus_disk::ids::{ClusterId, DatabaseId, PageNumber, Timeline, TxnId};
 
 use self::build::Destination;
 use super::Backups;
-use super::catalog::{Backup, BackupProblem, Chain};
+use super::catalog::{Backup, BackupProblem, Catalog, Chain};
 use super::error::{ChainError, RestoreError};
 use super::id::BackupId;
+use super::locks::oldest_chain;
 use super::manifest::{BackupKind, Position};
 use super::progress::{Meter, OnProgress};
 use super::reader::{ChunkContent, read_chunks, replay, start_of};
@@ -106,15 +107,32 @@ pub struct VerifyReport {
 }
 
 impl VerifyReport {
-    /// Whether no problem was found.
+    /// Whether there is a backup, and no problem was found.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        self.problems.is_empty()
+        self.backups > 0 && self.problems.is_empty()
     }
 }
 
 /// Receives the chunks of a seed stream. It stops the stream by returning [`ControlFlow::Break`].
 pub type OnPiece<'p> = &'p mut dyn FnMut(SeedChunk) -> ControlFlow<()>;
+
+/// The full backup of the oldest chain that a restore reads. `None` if it will find nothing to restore.
+fn oldest_needed(catalog: &Catalog, point: RestorePoint, upto: Option<&BackupId>) -> Option<BackupId> {
+    let until = match point {
+        // The search for a time may read any chain.
+        RestorePoint::Time(_) if upto.is_none() => return oldest_chain(catalog),
+        RestorePoint::Time(_) | RestorePoint::End => None,
+        RestorePoint::Txn(txn_id) => Some(txn_id),
+    };
+    let chain = plan::select(catalog, upto, until).ok()?;
+    Some(chain[0].manifest.backup_id())
+}
+
+/// The full backup of the chain with the newest state.
+fn newest_chain(catalog: &Catalog) -> Option<BackupId> {
+    oldest_needed(catalog, RestorePoint::End, None)
+}
 
 impl Backups {
     /// Restores a database into `directory`, which is created if necessary.
@@ -130,18 +148,30 @@ impl Backups {
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<RestoreReport, RestoreError> {
-        let catalog = self.list()?;
+        let (catalog, _lock) = self.list_locked(|found| oldest_needed(found, options.point, options.upto.as_ref()))?;
+        self.restore_listed(&catalog, disk, directory, node, options, on_progress)
+    }
+
+    fn restore_listed(
+        &self,
+        catalog: &Catalog,
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        node: NewNode<'_>,
+        options: &RestoreOptions,
+        on_progress: OnProgress<'_>,
+    ) -> Result<RestoreReport, RestoreError> {
         let upto = options.upto.as_ref();
         let mut meter = Meter::new(&*self.clock, None, on_progress);
         let (until, clock_set_back_after) = match options.point {
             RestorePoint::End => (None, Vec::new()),
             RestorePoint::Txn(txn_id) => (Some(txn_id), Vec::new()),
             RestorePoint::Time(micros) => {
-                let (txn_id, set_back) = plan::txn_at(&*self.store, &catalog, upto, micros, &mut meter)?;
+                let (txn_id, set_back) = plan::txn_at(&*self.store, catalog, upto, micros, &mut meter)?;
                 (Some(txn_id), set_back)
             }
         };
-        let chain = plan::select(&catalog, upto, until)?;
+        let chain = plan::select(catalog, upto, until)?;
         let destination = Destination::prepare(disk, directory, options.replace, &options.engine)?;
         meter.add_total(chain.iter().map(|backup| backup.manifest.stored_bytes).sum());
         let full = &chain[0].manifest;
@@ -178,8 +208,12 @@ impl Backups {
     /// # Errors
     /// If the store cannot be read, or `on_progress` cancels. Damaged backups are listed in the report instead.
     pub fn verify(&self, on_progress: OnProgress<'_>) -> Result<VerifyReport, RestoreError> {
-        let catalog = self.list()?;
-        let mut report = VerifyReport { problems: catalog.problems, ..VerifyReport::default() };
+        let (catalog, _lock) = self.list_locked(oldest_chain)?;
+        self.verify_listed(&catalog, on_progress)
+    }
+
+    fn verify_listed(&self, catalog: &Catalog, on_progress: OnProgress<'_>) -> Result<VerifyReport, RestoreError> {
+        let mut report = VerifyReport { problems: catalog.problems.clone(), ..VerifyReport::default() };
         let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
         meter.add_total(catalog.chains.iter().map(Chain::stored_bytes).sum());
         for chain in &catalog.chains {
@@ -206,7 +240,7 @@ impl Backups {
     /// # Errors
     /// Fails if that chain is missing, damaged or unreadable, or if `on_progress` cancels.
     pub fn verify_newest(&self, on_progress: OnProgress<'_>) -> Result<(), RestoreError> {
-        let catalog = self.list()?;
+        let (catalog, _lock) = self.list_locked(newest_chain)?;
         let chain = plan::select(&catalog, None, None)?;
         let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
         let mut tracker = start_of(&chain[0].manifest);
@@ -227,8 +261,9 @@ impl Backups {
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<VerifyReport, RestoreError> {
-        let mut report = self.verify(&mut *on_progress)?;
-        for chain in &self.list()?.chains {
+        let (catalog, _lock) = self.list_locked(oldest_chain)?;
+        let mut report = self.verify_listed(&catalog, &mut *on_progress)?;
+        for chain in &catalog.chains {
             let mut ids = chain.backups.iter().map(|backup| backup.manifest.backup_id());
             if ids.any(|id| report.problems.iter().any(|problem| problem.id == id)) {
                 continue;
@@ -236,7 +271,7 @@ impl Backups {
             let id = chain.newest().manifest.backup_id();
             let node = NewNode { name: "check", listen: "", advertise: "", membership: None };
             let options = RestoreOptions { upto: Some(id.clone()), replace: false, ..options.clone() };
-            let problem = match self.restore(disk, scratch, node, &options, &mut *on_progress) {
+            let problem = match self.restore_listed(&catalog, disk, scratch, node, &options, &mut *on_progress) {
                 Ok(_) => {
                     let findings = check_directory(disk, scratch, &mut |_| {})?.findings;
                     findings.first().map(|finding| format!("the restored database fails the check: {finding}"))
@@ -267,7 +302,7 @@ impl Backups {
         received: Option<&SeedResume>,
         on_piece: OnPiece<'_>,
     ) -> Result<(), RestoreError> {
-        let catalog = self.list()?;
+        let (catalog, _lock) = self.list_locked(newest_chain)?;
         let chain = plan::select(&catalog, None, None)?;
         let full = &chain[0].manifest;
         let (database, cluster) = (full.database_id(), full.cluster_id());

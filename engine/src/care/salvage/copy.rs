@@ -33,12 +33,20 @@ pub(super) struct Copier {
     copied: BTreeMap<String, u64>,
     /// Entries whose key or value has an invalid length.
     invalid: Vec<Lost>,
+    should_stop: Box<dyn Fn() -> bool>,
 }
 
 impl Copier {
-    pub fn new(disk: Arc<dyn Disk>, at: &Path) -> Result<Self, SalvageError> {
+    pub fn new(disk: Arc<dyn Disk>, at: &Path, should_stop: Box<dyn Fn() -> bool>) -> Result<Self, SalvageError> {
         let database = Database::open_with(disk, at, EngineOptions::default())?;
-        Ok(Self { database, waiting: Vec::new(), waiting_bytes: 0, copied: BTreeMap::new(), invalid: Vec::new() })
+        Ok(Self {
+            database,
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+            copied: BTreeMap::new(),
+            invalid: Vec::new(),
+            should_stop,
+        })
     }
 
     /// Creates a tree.
@@ -83,6 +91,9 @@ impl Copier {
     }
 
     fn flush(&mut self) -> Result<(), SalvageError> {
+        if (self.should_stop)() {
+            return Err(SalvageError::Stopped);
+        }
         let waiting = std::mem::take(&mut self.waiting);
         self.waiting_bytes = 0;
         let copied = self.database.write(|txn| {

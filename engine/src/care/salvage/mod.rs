@@ -21,6 +21,9 @@
 //! moves it into place, and the parent directory is synced. After an earlier crash, the suffix marks the result as
 //! unfinished. After an error, salvage removes it.
 //!
+//! While it is built, the folder holds the locked file `salvaging`. The next salvage removes a folder in which that file is
+//! not locked, because its process has died. It never removes a folder without the file, which may be the operator's.
+//!
 //! An existing destination may be a mount point, which a rename cannot replace. In that case the database is built in a
 //! folder inside it, and the files are moved up. `node.meta` moves last, after the other names are durable. So the
 //! destination holds either no database or a complete one.
@@ -36,7 +39,7 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{ClusterId, LogId, LogIndex, PageNumber, TxnId};
-use calamus_disk::{Disk, belongs_to_file_system};
+use calamus_disk::{Disk, LockMode, OpenMode, belongs_to_file_system, create_dir_durable};
 
 use super::check_directory;
 use super::state::{OfflineState, ReplayStop, find_generation, lock_existing};
@@ -53,6 +56,8 @@ use walk::SalvageWalk;
 
 /// Where the new database is built inside a destination that exists.
 const UNFINISHED: &str = "unfinished.salvage";
+/// The file that marks the folder in which a salvage builds. It is locked while that salvage runs.
+const MARKER: &str = "salvaging";
 
 /// The result of [`salvage()`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -120,8 +125,8 @@ pub enum SalvageError {
     /// The destination is inside the damaged directory.
     #[error("{} lies within the damaged directory; choose another one", .0.display())]
     Within(PathBuf),
-    /// An earlier salvage to the same place was interrupted.
-    #[error("{} is left over from an interrupted salvage; remove it first", .0.display())]
+    /// The folder in which the database would be built exists, and may still be needed.
+    #[error("{} is in the way; unless another salvage is using it, remove it first", .0.display())]
     Unfinished(PathBuf),
     /// There is no data file to read from.
     #[error("there is no generation, or no data file in it: nothing can be read")]
@@ -132,6 +137,9 @@ pub enum SalvageError {
     /// The new database failed its check.
     #[error("the new database is damaged too, so the disk is probably faulty: {0}")]
     NewIsDamaged(String),
+    /// The caller of [`salvage_until`] asked it to stop.
+    #[error("the salvage was stopped")]
+    Stopped,
 }
 
 impl From<ReadError> for SalvageError {
@@ -166,20 +174,43 @@ pub fn salvage(
     to: &Path,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<SalvageReport, SalvageError> {
+    salvage_until(disk, from, to, progress, || false)
+}
+
+/// Like [`salvage()`], but asks `should_stop` after every few MiB that it has copied.
+///
+/// # Errors
+/// [`SalvageError::Stopped`] once that returns `true`. Otherwise see [`salvage()`].
+pub fn salvage_until(
+    disk: &Arc<dyn Disk>,
+    from: &Path,
+    to: &Path,
+    progress: &mut dyn FnMut(Progress),
+    should_stop: impl Fn() -> bool + 'static,
+) -> Result<SalvageReport, SalvageError> {
     if to.starts_with(from) {
         return Err(SalvageError::Within(to.to_path_buf()));
     }
     let exists = disk.exists(to)?;
     let unfinished = if exists { to.join(UNFINISHED) } else { to.with_added_extension("salvage") };
     if disk.exists(&unfinished)? {
-        return Err(SalvageError::Unfinished(unfinished));
+        remove_abandoned(&**disk, &unfinished)?;
     }
     if exists {
         ensure_empty(&**disk, to)?;
     }
     let mut report = SalvageReport::default();
     let state = read_state(disk, from, &mut report)?;
-    let result = fill(disk, &state, &unfinished, &mut report, progress).and_then(|()| {
+    // Reading the state takes long, so another salvage may have started meanwhile.
+    if disk.exists(&unfinished)? {
+        return Err(SalvageError::Unfinished(unfinished));
+    }
+    let result = mark(&**disk, &unfinished).and_then(|lock| {
+        let copy = Copier::new(disk.clone(), &unfinished, Box::new(should_stop))?;
+        fill(disk, &state, &unfinished, copy, &mut report, progress)?;
+        disk.remove_file(&unfinished.join(MARKER))?;
+        drop(lock);
+        disk.sync_dir(&unfinished)?;
         if exists {
             return move_up(&**disk, &unfinished, to);
         }
@@ -192,6 +223,25 @@ pub fn salvage(
         disk.remove_dir_all(&unfinished).unwrap_or(());
     }
     result.map(|()| report)
+}
+
+/// Creates the folder in which the database is built, with its marker. Returns the lock on the marker.
+fn mark(disk: &dyn Disk, unfinished: &Path) -> Result<Box<dyn Send + Sync>, SalvageError> {
+    create_dir_durable(disk, unfinished)?;
+    let marker = unfinished.join(MARKER);
+    disk.open(&marker, OpenMode::CreateNew)?;
+    let lock = disk.lock_file(&marker, LockMode::Exclusive)?;
+    lock.ok_or_else(|| SalvageError::Unfinished(unfinished.to_path_buf()))
+}
+
+/// Removes the folder of a salvage whose process has died.
+fn remove_abandoned(disk: &dyn Disk, unfinished: &Path) -> Result<(), SalvageError> {
+    let Ok(Some(lock)) = disk.lock_file(&unfinished.join(MARKER), LockMode::Exclusive) else {
+        return Err(SalvageError::Unfinished(unfinished.to_path_buf()));
+    };
+    // NFS cannot remove a folder with an open file.
+    drop(lock);
+    Ok(disk.remove_dir_all(unfinished)?)
 }
 
 fn ensure_empty(disk: &dyn Disk, to: &Path) -> Result<(), SalvageError> {
@@ -270,16 +320,16 @@ fn committed(meta: &NodeMeta, journal: &Survey) -> Option<LogIndex> {
     if meta.identity.cluster_id == ClusterId(0) { journal.last.map(|last| last.index) } else { journal.commit }
 }
 
-/// Creates the new database and checks it.
+/// Fills the new database and checks it.
 fn fill(
     disk: &Arc<dyn Disk>,
     state: &OfflineState,
     at: &Path,
+    mut copy: Copier,
     report: &mut SalvageReport,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), SalvageError> {
     let mut walk = SalvageWalk::new(state, state.page_count()?);
-    let mut copy = Copier::new(disk.clone(), at)?;
     match &state.superblock {
         Ok(superblock) => {
             for (name, tree) in &walk.names(&superblock.trees, report)? {
