@@ -19,6 +19,7 @@
 //! peer/       calls to other nodes: status, address changes, clock comparison
 //! process/    signals, the log, non-blocking output, automatic restart
 //! config/     flags, environment variables, the configuration file, fault injection
+//! scratch     temporary directories that a killed process does not leave for long
 //! failure     exit codes and user-facing errors
 //! ```
 //!
@@ -37,6 +38,7 @@ mod monitor;
 pub mod peer;
 pub mod process;
 mod reload;
+mod scratch;
 pub mod seeding;
 pub mod serve;
 pub mod services;

@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use calamus_engine::backup::{BackupStore, ObjectInfo, ObjectWriter, StoreError};
+use calamus_engine::backup::{BackupStore, LockMode, ObjectInfo, ObjectLock, ObjectWriter, StoreError};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
@@ -162,6 +162,14 @@ impl BackupStore for EncryptedStore {
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
         self.inner.delete(name)
+    }
+
+    fn lock(&self, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, StoreError> {
+        self.inner.lock(name, mode)
+    }
+
+    fn discard_unfinished(&self, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
+        self.inner.discard_unfinished(is_abandoned)
     }
 }
 

@@ -18,8 +18,10 @@ pub enum RunError {
         /// The configured targets.
         known: Vec<String>,
     },
-    /// Another run is in progress.
-    #[error("this node is already running a backup to `{target}`; only one runs at a time: wait for it or cancel it")]
+    /// Another run to the same target or place is in progress.
+    #[error(
+        "this node is already running a backup to `{target}`; to each place, only one runs at a time: wait for it or cancel it"
+    )]
     Busy {
         /// The target of that run.
         target: String,

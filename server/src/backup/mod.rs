@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `targets` | backup locations, and their names in the node's configuration |
 //! | `object` | the backup store for S3-compatible buckets |
-//! | `runs` | executes one backup (a *run*) at a time, and keeps its status |
+//! | `runs` | executes backups (*runs*), one at a time for each target, and keeps their status |
+//! | `listings` | lists targets for callers, so that a hung one holds up no other |
 //! | `schedule` | decides when a scheduled backup is due, and which node takes it |
 //! | `hold` | pins the journal for the next backup |
 //! | `describe` | converts the engine's types to protocol messages |
@@ -17,6 +18,7 @@ mod encrypted;
 pub mod error;
 pub(crate) mod hold;
 pub(crate) mod keys;
+pub(crate) mod listings;
 pub mod object;
 pub mod runs;
 pub mod schedule;

@@ -1,4 +1,5 @@
-//! Executes backup runs, one at a time on each node, and keeps their status.
+//! Executes backup runs, and keeps their status. A node runs one at a time for each target, so a hung target holds
+//! up no other.
 //!
 //! A *run* is a single backup or a continuous one. It blocks on disks and networks, so it needs its own thread.
 //! [`Runs::begin`] starts a run, [`work`] executes it, and dropping the [`Run`] ends it. At each progress report the
@@ -13,7 +14,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::backup::{BackupError, Backups, ChainError, Followed, Follower, StoreError};
+use calamus_engine::backup::{BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError};
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind};
@@ -21,6 +22,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::describe;
 use super::error::RunError;
+use super::targets::PlaceUrl;
 
 /// How long a continuous run waits before it retries after a transient error.
 pub const RETRY: Duration = Duration::from_secs(1);
@@ -42,8 +44,25 @@ struct SharedRuns {
 #[derive(Default)]
 struct RunsState {
     ending: bool,
-    now: Option<BackupRun>,
+    /// The runs in progress, oldest first. Their targets differ.
+    now: Vec<Running>,
     last: Option<BackupRunEnd>,
+}
+
+struct Running {
+    status: BackupRun,
+    /// Where it writes; `None` if that is unknown.
+    place: Option<PlaceUrl>,
+}
+
+impl RunsState {
+    /// The run that a new one must wait for: it has the same target, or may write to the same place.
+    fn in_the_way(&self, target: &str, place: Option<&PlaceUrl>) -> Option<&Running> {
+        self.now.iter().find(|running| match (&running.place, place) {
+            (Some(theirs), Some(ours)) => running.status.target == target || theirs.is_same_place(ours),
+            _ => true,
+        })
+    }
 }
 
 /// A run in progress.
@@ -55,7 +74,7 @@ pub struct Run {
 }
 
 impl Runs {
-    /// Starts a run, unless one is in progress. The run stops when `cancelled` returns `true`.
+    /// Starts a run that excludes all others, unless one is in progress. The run stops when `cancelled` returns `true`.
     ///
     /// # Errors
     /// [`RunError::Busy`], [`RunError::Ending`].
@@ -65,24 +84,50 @@ impl Runs {
         kind: RunKind,
         cancelled: impl Fn() -> bool + Send + 'static,
     ) -> Result<Run, RunError> {
+        self.start(target, None, kind, Box::new(cancelled))
+    }
+
+    /// Like [`Self::begin`], for a run that writes to `place`. Runs to other targets and places may proceed beside it.
+    pub(crate) fn begin_in(
+        &self,
+        target: &str,
+        place: &PlaceUrl,
+        kind: RunKind,
+        cancelled: impl Fn() -> bool + Send + 'static,
+    ) -> Result<Run, RunError> {
+        self.start(target, Some(place), kind, Box::new(cancelled))
+    }
+
+    /// Whether [`Self::begin_in`] would have to wait for another run.
+    pub(crate) fn is_busy(&self, target: &str, place: &PlaceUrl) -> bool {
+        self.0.state.lock().in_the_way(target, Some(place)).is_some()
+    }
+
+    fn start(
+        &self,
+        target: &str,
+        place: Option<&PlaceUrl>,
+        kind: RunKind,
+        cancelled: Box<dyn Fn() -> bool + Send>,
+    ) -> Result<Run, RunError> {
         let mut state = self.0.state.lock();
         if state.ending {
             return Err(RunError::Ending);
         }
-        if let Some(now) = &state.now {
-            return Err(RunError::Busy { target: now.target.clone() });
+        if let Some(other) = state.in_the_way(target, place) {
+            return Err(RunError::Busy { target: other.status.target.clone() });
         }
         let target = target.to_owned();
-        state.now =
-            Some(BackupRun { target: target.clone(), kind: kind.into(), since: seconds(), ..BackupRun::default() });
+        let status = BackupRun { target: target.clone(), kind: kind.into(), since: seconds(), ..BackupRun::default() };
+        state.now.push(Running { status, place: place.cloned() });
         let end = BackupRunEnd { target, kind: kind.into(), ..BackupRunEnd::default() };
-        Ok(Run { runs: self.clone(), end, cancelled: Box::new(cancelled) })
+        Ok(Run { runs: self.clone(), end, cancelled })
     }
 
-    /// The run in progress.
+    /// The run in progress. Of several, the one that began last, so that a hung run does not hide the others.
     #[must_use]
     pub fn now(&self) -> Option<BackupRun> {
-        self.0.state.lock().now.clone()
+        self.0.state.lock().now.last().map(|running| running.status.clone())
     }
 
     /// The result of the last finished run.
@@ -91,13 +136,13 @@ impl Runs {
         self.0.state.lock().last.clone()
     }
 
-    /// Cancels the current run and rejects new ones. Waits at most `timeout` for the run to end, because it may hang in
+    /// Cancels the current runs and rejects new ones. Waits at most `timeout` for them to end, because one may hang in
     /// an unresponsive store.
     pub fn end(&self, timeout: Duration) {
         let mut state = self.0.state.lock();
         state.ending = true;
         self.0.changed.notify_all();
-        let _ = self.0.changed.wait_while_for(&mut state, |state| state.now.is_some(), timeout);
+        let _ = self.0.changed.wait_while_for(&mut state, |state| !state.now.is_empty(), timeout);
     }
 }
 
@@ -150,7 +195,9 @@ impl Run {
     }
 
     fn change(&self, change: impl FnOnce(&mut BackupRun)) {
-        change(self.runs.0.state.lock().now.as_mut().expect("a run is in progress"));
+        let mut state = self.runs.0.state.lock();
+        let own = state.now.iter_mut().find(|running| running.status.target == self.end.target);
+        change(&mut own.expect("the run is in progress").status);
     }
 }
 
@@ -160,7 +207,7 @@ impl Drop for Run {
             self.end.error = RunError::Broken.to_string();
         }
         let mut state = self.runs.0.state.lock();
-        state.now = None;
+        state.now.retain(|running| running.status.target != self.end.target);
         state.last = Some(BackupRunEnd { ended_at: seconds(), ..std::mem::take(&mut self.end) });
         self.runs.0.changed.notify_all();
     }
@@ -207,6 +254,12 @@ impl BackupJob<'_> {
             (self.notify)(Event::Progress(progress));
             if self.run.should_continue() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+        // Without limits, an expiry removes only the interrupted backups that can no longer resume.
+        if report.found_leftovers
+            && let Err(error) = self.backups.expire(Keep::default(), false)
+        {
+            tracing::warn!(why = %error, "cannot remove an interrupted backup; the next backup tries again");
+        }
         let done = describe::done(&report);
         self.run.done(done.clone());
         (self.notify)(Event::Done(done));
@@ -302,6 +355,20 @@ mod tests {
         assert!(!gone.should_continue(), "the run is cancelled");
         drop(gone);
         assert_eq!((runs.last().unwrap().target.as_str(), runs.last().unwrap().error.as_str()), ("b", ""));
+    }
+
+    #[test]
+    fn runs_exclude_each_other_only_in_one_target_or_place() {
+        let runs = Runs::default();
+        let begin = |target, place: &str| runs.begin_in(target, &place.parse().unwrap(), RunKind::Full, || false);
+        let first = begin("a", "/a").unwrap();
+        let second = begin("b", "/b").unwrap();
+        assert!(matches!(begin("a", "/moved"), Err(RunError::Busy { target }) if target == "a"));
+        assert!(matches!(begin("c", "file:///b/"), Err(RunError::Busy { target }) if target == "b"));
+        first.trouble("of the first");
+        assert_eq!(runs.now().unwrap().trouble, "");
+        drop(second);
+        assert_eq!(runs.now().unwrap().trouble, "of the first");
     }
 
     #[test]

@@ -138,6 +138,11 @@ impl PlaceUrl {
         Ok(Arc::new(EncryptedStore::new(store, keys)))
     }
 
+    /// Whether both name the same directory or prefix.
+    pub(crate) fn is_same_place(&self, other: &PlaceUrl) -> bool {
+        self.kind == other.kind
+    }
+
     /// The path, if the location is a directory.
     #[must_use]
     pub fn directory(&self) -> Option<&Path> {

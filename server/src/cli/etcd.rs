@@ -31,6 +31,7 @@ use tonic::{Code, Request, Status};
 
 use super::common::{print, waits_for};
 use super::credentials::{CredentialFlags, given_password, prompt, warn};
+use super::unnamed_file::UnnamedFile;
 use super::{ClientArgs, Endpoint, Exit, Failure, block_on, table};
 use crate::config::etcd::MAX_REQUEST_KIB;
 use crate::peer;
@@ -242,8 +243,7 @@ async fn export(args: &ExportArgs) -> Result<Report, Failure> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let unwritable = |error: io::Error| cannot_write(folder, &error);
     let mut cluster = args.cluster.link().await?;
-    let part = tempfile::Builder::new().prefix("etcd-export-").suffix(".part").tempfile_in(folder);
-    let part = part.map_err(unwritable)?;
+    let part = UnnamedFile::create(folder, "etcd-export-").map_err(unwritable)?;
 
     let status = cluster
         .call(async |channel, request| {
@@ -251,13 +251,13 @@ async fn export(args: &ExportArgs) -> Result<Report, Failure> {
         })
         .await;
     let has_auth = status.map_err(|status| cluster.failure("cannot take a snapshot", &status))?.into_inner().enabled;
-    let bytes = cluster.download(part.as_file(), folder).await?;
-    part.as_file().sync_all().map_err(unwritable)?;
-    let snapshot = Checked::new(part.reopen().map_err(unwritable)?, "the cluster's snapshot")?;
-    let renamed = if args.overwrite { part.persist(path) } else { part.persist_noclobber(path) };
-    renamed.map_err(|failed| match failed.error.kind() {
+    let bytes = cluster.download(part.file(), folder).await?;
+    let mut written = part.file().try_clone().map_err(unwritable)?;
+    written.rewind().map_err(unwritable)?;
+    let snapshot = Checked::new(written, "the cluster's snapshot")?;
+    part.publish(path, args.overwrite).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => exists(),
-        _ => unwritable(failed.error),
+        _ => unwritable(error),
     })?;
     if let Err(error) = File::open(folder).and_then(|folder| folder.sync_all()) {
         warn(&format!("cannot sync {}, so a power cut may lose the file: {error}", folder.display()));

@@ -14,12 +14,14 @@ pub mod data;
 mod dev;
 mod drill;
 mod etcd;
+mod interrupt;
 mod offline;
 mod pki;
 mod restore;
 mod serve;
 pub mod table;
 mod top;
+mod unnamed_file;
 mod watch;
 
 use std::process::ExitCode;

@@ -19,7 +19,7 @@ use serde_json::json;
 use super::backup::bar::Bar;
 use super::backup::words::{self, moment, parse_moment};
 use super::common::print;
-use super::{Endpoint, Exit, Failure, backup};
+use super::{Endpoint, Exit, Failure, backup, interrupt};
 use crate::backup::targets::PlaceUrl;
 use crate::config::node_name;
 use crate::startup::refill;
@@ -87,6 +87,8 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
         advertise: args.advertise.as_ref().unwrap_or(&args.listen).as_str(),
         membership: Some(&membership::of_node_alone),
     };
+    // Only the restore itself knows whether its files may be removed, so there is no last resort.
+    let _interrupt = interrupt::guard(interrupt::GRACE, || {});
     let bar = Bar::new(!args.json);
     let restored = backups.restore(&disk, &args.to, node, &options, &mut |at| bar.show(at));
     drop(bar);
@@ -112,6 +114,7 @@ fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
         }
         RestoreError::Point(_) => ("`calamus backup list --at URL` shows the available backups", Exit::Failed),
         RestoreError::NotEmpty { .. } => ("choose an empty directory, or pass --replace", Exit::Failed),
+        RestoreError::Stopped => ("run the same command again: it starts over", Exit::Failed),
         RestoreError::Locked(_) => ("stop the node that runs there first", Exit::Failed),
         _ => ("check the disk and its free space; the directory is unchanged", Exit::Failed),
     };

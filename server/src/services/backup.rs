@@ -23,7 +23,7 @@ use super::seed_stream::{self, SeedStream};
 use super::status::of_run_error;
 use crate::access::Caller;
 use crate::backup::describe;
-use crate::backup::error::RunError;
+use crate::backup::listings::Listings;
 use crate::backup::runs::{Run, Runs, work};
 use crate::backup::targets::{CurrentTargets, PlaceUrl, Targets};
 use crate::peer::clock;
@@ -34,25 +34,42 @@ const EVENTS: usize = 16;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The default archiving interval of a continuous backup.
 const FOLLOW_EVERY: Duration = Duration::from_secs(5);
+/// How long the status waits for a target that says nothing.
+const STATUS_PATIENCE: Duration = Duration::from_secs(4);
 
 /// The `Backup` service of one node.
 pub struct BackupService {
     node: Node,
     targets: CurrentTargets,
     runs: Runs,
+    listings: Listings,
 }
 
 impl BackupService {
     /// Creates the service for `node`.
     pub fn new(node: Node, targets: CurrentTargets, runs: Runs) -> BackupService {
-        BackupService { node, targets, runs }
+        BackupService { node, targets, runs, listings: Listings::default() }
     }
-}
 
-/// Runs `work` on a blocking thread.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, RunError> + Send + 'static) -> Result<T, Status> {
-    let done = tokio::task::spawn_blocking(work).await.unwrap_or(Err(RunError::Broken));
-    done.map_err(|error| of_run_error(&error))
+    async fn status_of(&self, targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
+        let mut target = BackupTarget { name: name.to_owned(), url: place.to_string(), ..BackupTarget::default() };
+        match self.listings.list_unless_silent(targets, name, STATUS_PATIENCE).await {
+            Some(Ok(catalog)) => {
+                target.newest = describe::newest(&catalog);
+                let age = |as_of| clock::age(as_of, clock::now_micros()).map(|age| age.as_secs());
+                target.age_seconds = target.newest.as_ref().and_then(|newest| age(newest.as_of_micros));
+                target.problems = catalog.problems.len() as u64;
+            }
+            Some(Err(error)) => target.error = error.to_string(),
+            None => {
+                target.error = format!(
+                    "it has not answered for {} s; `calamus backup list --node HOST:PORT --target {name}` waits longer",
+                    STATUS_PATIENCE.as_secs()
+                );
+            }
+        }
+        target
+    }
 }
 
 #[tonic::async_trait]
@@ -65,9 +82,9 @@ impl Backup for BackupService {
         let request = request.into_inner();
         let (sender, receiver) = mpsc::channel(EVENTS);
         let (engine, targets) = (self.node.engine().clone(), self.targets.borrow().clone());
-        targets.place(&request.target).map_err(|error| of_run_error(&error))?;
+        let place = targets.place(&request.target).map_err(|error| of_run_error(&error))?;
         let client = sender.clone();
-        let begun = self.runs.begin(&request.target, request.kind(), move || client.is_closed());
+        let begun = self.runs.begin_in(&request.target, place, request.kind(), move || client.is_closed());
         let run = begun.map_err(|error| of_run_error(&error))?;
         tokio::task::spawn_blocking(move || serve_run(run, &engine, &targets, &request, &sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -76,14 +93,14 @@ impl Backup for BackupService {
     async fn list(&self, request: Request<ListBackupsRequest>) -> Result<Response<ListBackupsResponse>, Status> {
         Caller::of(&request).about(|| request.get_ref().target.clone());
         let (targets, target) = (self.targets.borrow().clone(), request.into_inner().target);
-        let found = blocking(move || Ok(describe::catalog(&targets.open(&target, None)?.list()?))).await?;
-        Ok(Response::new(found))
+        let catalog = self.listings.list(&targets, &target).await.map_err(|error| of_run_error(&error))?;
+        Ok(Response::new(describe::catalog(&catalog)))
     }
 
     async fn status(&self, _: Request<BackupStatusRequest>) -> Result<Response<BackupStatusResponse>, Status> {
         let targets = self.targets.borrow().clone();
-        let statuses = move || Ok(targets.iter().map(|(name, url)| status_of(&targets, name, url)).collect());
-        let targets = blocking(statuses).await?;
+        let statuses = targets.iter().map(|(name, place)| self.status_of(&targets, name, place));
+        let targets = futures::future::join_all(statuses).await;
         let (running, last) = (self.runs.now(), self.runs.last());
         Ok(Response::new(BackupStatusResponse { node: self.node.engine().identity().name, targets, running, last }))
     }
@@ -134,18 +151,4 @@ fn serve_run(
             let _ = sender.blocking_send(Err(of_run_error(&error)));
         }
     }
-}
-
-fn status_of(targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
-    let mut target = BackupTarget { name: name.to_owned(), url: place.to_string(), ..BackupTarget::default() };
-    match targets.open(name, None).and_then(|backups| Ok(backups.list()?)) {
-        Ok(catalog) => {
-            target.newest = describe::newest(&catalog);
-            let age = |as_of| clock::age(as_of, clock::now_micros()).map(|age| age.as_secs());
-            target.age_seconds = target.newest.as_ref().and_then(|newest| age(newest.as_of_micros));
-            target.problems = catalog.problems.len() as u64;
-        }
-        Err(error) => target.error = error.to_string(),
-    }
-    target
 }

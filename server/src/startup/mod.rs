@@ -16,6 +16,7 @@
 pub(crate) mod cluster_file;
 pub(crate) mod directory;
 mod existing;
+mod exposure;
 pub mod first_start;
 pub mod home;
 pub mod join;
@@ -66,6 +67,7 @@ pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Fa
 
 pub(crate) async fn open_with(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
     directory::must_be_writable(&config.dir)?;
+    exposure::warn_if_open(&config.dir);
     // If `home` is damaged, the directory may be a copy. A refill is still safe, because it uses a new raft id.
     let home = || home::damage(&*disk, &config.dir).filter(|_| !config.directory_was_moved);
     if let Some(damage) = crate::process::restart::damage_before().or_else(home) {

@@ -1,6 +1,7 @@
 //! Tests that run the `calamus` binary. They are modules of one test program, because linking each program is slow.
 
 mod backup;
+mod backups_alone;
 mod bad_input;
 mod bucket;
 mod cluster;
@@ -16,6 +17,7 @@ mod membership;
 mod notices;
 mod offline;
 mod operate;
+mod private_files;
 mod s3;
 mod schedule;
 mod security;

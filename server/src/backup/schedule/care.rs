@@ -1,5 +1,6 @@
 //! Test restores and expiry. A node claims the target for them as for a backup: when a test is due, and after each
-//! attempt at a backup, because a failure may mean that the target is full.
+//! attempt at a backup, because a failure may mean that the target is full. The results say which backup the last expiry
+//! followed, so one that a restart or a new leader has cut short is made up for by any node.
 //!
 //! # Why the last good backup is never removed
 //!
@@ -8,7 +9,7 @@
 //! nothing until one succeeds. It holds the claim meanwhile, so no scheduled backup begins a newer, unread chain. It also
 //! stops if a reload has changed the target: the operator may just have corrected its retention.
 //!
-//! The results are JSON in the tree `$backup-care`, by target. A node of version 0.1.0 would drop them from `$backup`.
+//! The results are JSON in the tree `$backup-care`, by target.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -20,21 +21,27 @@ use calamus_engine::care::check_directory;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_engine::{Disk, RealDisk};
-use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{BackupCare, Operation, Put, TxnRequest};
+use calamus_proto::v1::BackupCare;
 use calamus_replication::Node;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::record::VersionedRecord;
-use super::turn::Turn;
+use super::notes;
+use super::record::{Record, VersionedRecord};
+use super::turn::{RELEASE_RETRY, RELEASE_TIMEOUT, Turn};
 use crate::backup::targets::{CurrentTargets, Plan, Targets};
 use crate::config::file::CareSettings;
 use crate::peer::clock;
+use crate::scratch::{self, ScratchDir};
 
-const TREE: &str = "$backup-care";
+/// How the names of the directories for test restores begin.
+const SCRATCH_PREFIX: &str = "restore-test-";
 
-/// A failed test is repeated after this time.
+/// An expiry that had to wait for a reader is repeated after this time.
+const READER_RETRY: Duration = Duration::from_secs(20);
+/// Waiting for readers for this long counts as a failure: a process may be stopped and forgotten.
+const READER_LIMIT: Duration = Duration::from_secs(24 * 3600);
+/// A failed test or expiry is repeated after this time.
 const RETEST: Duration = Duration::from_secs(3600);
 /// What a test restore must leave free on its disk, which may be the node's.
 const SPARE_BYTES: u64 = 1 << 30;
@@ -51,16 +58,20 @@ pub struct Results {
     /// The last test that got as far as a restore has failed.
     is_unsound: bool,
     pub expiry_error: String,
+    /// The record's `success_micros` at the last expiry.
+    expired_after_micros: Option<u64>,
+    /// Since when expiries have found a due chain being read, in microseconds since 1970.
+    waits_since_micros: Option<u64>,
 }
 
 /// The results in this node's applied state, as far as `care` still asks for them.
 pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
-    let value = engine.read().get(TREE, target.as_bytes()).ok().flatten().and_then(|entry| entry.value.to_vec().ok());
     let cluster_id = engine.identity().cluster_id.to_string();
-    let found = value.and_then(|value| serde_json::from_slice::<Results>(&value).ok());
+    let found = notes::read::<Results>(engine, target);
     let mut results = found.filter(|found| found.cluster_id == cluster_id).unwrap_or_default();
     if care.test_every.is_none() {
-        results = Results { expiry_error: results.expiry_error, ..Results::default() };
+        let Results { expiry_error, expired_after_micros, waits_since_micros, .. } = results;
+        results = Results { expiry_error, expired_after_micros, waits_since_micros, ..Results::default() };
     }
     if !care.expires() {
         results.expiry_error.clear();
@@ -78,19 +89,19 @@ pub fn all(engine: &Engine, targets: &Targets) -> Vec<BackupCare> {
     targets.scheduled().filter(|(_, plan)| plan.care.is_set()).map(describe).collect()
 }
 
-fn scratch(engine: &Engine, home: &Path, care: &CareSettings) -> PathBuf {
-    care.test_dir.as_deref().unwrap_or(home).join(format!("restore-test-{:016x}", engine.identity().raft_id.0))
+/// Removes what a crash during a test has left in `parent`. Does not wait, because its disk may hang.
+pub(super) fn clear_scratch(node: &Node, parent: &Path) {
+    // Version 0.1.1 gives the directory this name, and no lock.
+    let unlocked = parent.join(format!("{SCRATCH_PREFIX}{:016x}", node.engine().identity().raft_id.0));
+    let parent = parent.to_owned();
+    tokio::task::spawn_blocking(move || {
+        let _ = std::fs::remove_dir_all(unlocked);
+        scratch::remove_abandoned(&parent, SCRATCH_PREFIX);
+    });
 }
 
-/// Removes what a crash during a test has left.
-pub(super) async fn clear_scratch(node: &Node, home: &Path, targets: &Targets) {
-    let configured = targets.scheduled().map(|(_, plan)| plan.care.clone());
-    for care in configured.chain([CareSettings::default()]).collect::<Vec<_>>() {
-        let _ = tokio::fs::remove_dir_all(scratch(node.engine(), home, &care)).await;
-    }
-}
-
-/// Tests the newest chain if `is_test_due`, removes old chains, and records the results.
+/// Tests the newest chain if `is_test_due`, removes old chains, and records the results. Returns `None` if the work did
+/// not begin, was cut short, or could not be recorded.
 pub(super) async fn look_after(
     node: &Node,
     home: &Path,
@@ -98,10 +109,11 @@ pub(super) async fn look_after(
     target: &str,
     known: VersionedRecord,
     is_test_due: bool,
-) {
+) -> Option<()> {
     let (targets, current) = (current.borrow().clone(), current.clone());
-    let Some(plan) = targets.plan(target).filter(|plan| is_test_due || plan.care.expires()).cloned() else { return };
-    let Some(mut turn) = Turn::claim(node, target, known).await else { return };
+    let plan = targets.plan(target).filter(|plan| is_test_due || plan.care.expires())?.clone();
+    let newest_micros = known.record.success_micros;
+    let mut turn = Turn::claim(node, target, known).await?;
     // The claim was guarded by the release of the last turn, so this node has applied that turn's results.
     let before = local(node.engine(), target, &plan.care);
     let (is_lost, name, as_begun) = (turn.is_over(), target.to_owned(), targets.clone());
@@ -109,7 +121,9 @@ pub(super) async fn look_after(
     let job = Job {
         engine: node.engine().clone(),
         target: target.to_owned(),
-        scratch: is_test_due.then(|| scratch(node.engine(), home, &plan.care)),
+        test_in: is_test_due.then(|| plan.care.test_dir.as_deref().unwrap_or(home).to_owned()),
+        period: plan.schedule.full_every.unwrap_or_default(),
+        newest_micros,
         care: plan.care,
         is_over: Box::new(is_over),
     };
@@ -118,10 +132,26 @@ pub(super) async fn look_after(
         let after = job.run(targets.open(&job.target, plan.schedule.bytes_per_second).map_err(text), results);
         (!(job.is_over)()).then_some(after)
     };
-    if let Some(after) = turn.hold_during(work).await.flatten().filter(|after| *after != before) {
-        store(node, target, &after).await;
-    }
+    let is_done = match turn.hold_during(work).await {
+        Some(Some(after)) => after == before || store(node, target, &after).await,
+        Some(None) => false,
+        // The work has panicked, and would do so again at once.
+        None => true,
+    };
     turn.release(|_| ()).await;
+    is_done.then_some(())
+}
+
+/// Whether an expiry is due although this node has not just taken a backup. `since_own` is the time since its last one.
+pub(super) fn is_expiry_due(results: &Results, record: &Record, since_own: Option<Duration>) -> bool {
+    let has_paused = |pause| since_own.is_none_or(|since| since >= pause);
+    if record.success_micros.is_none() {
+        return false;
+    }
+    if results.expired_after_micros != record.success_micros || results.waits_since_micros.is_some() {
+        return has_paused(READER_RETRY);
+    }
+    !results.expiry_error.is_empty() && has_paused(RETEST)
 }
 
 /// Whether a test is due. `own` is this node's last one: as with backups, a wrong clock must not cause tests without end.
@@ -141,13 +171,17 @@ pub(super) async fn forget(node: &Node, target: &str, care: &CareSettings) {
     }
 }
 
-async fn store(node: &Node, target: &str, results: &Results) {
-    let value = serde_json::to_vec(results).expect("strings and numbers are always JSON").into();
-    let put = Put { tree: TREE.to_owned(), key: target.to_owned().into(), value, tree_must_exist: false };
-    let request = TxnRequest { operations: vec![Operation { kind: Some(Kind::Put(put)) }], ..TxnRequest::default() };
-    if let Err(error) = node.system_txn(request).await {
-        warn!(backup_target = target, why = %error, "the result of a test restore or an expiry could not be recorded");
+/// Records the results, and outlasts an election. Returns whether that has succeeded.
+async fn store(node: &Node, target: &str, results: &Results) -> bool {
+    let began = Instant::now();
+    while let Err(error) = notes::write(node, target, results).await {
+        if began.elapsed() >= RELEASE_TIMEOUT {
+            warn!(backup_target = target, why = %error, "the result of a test restore or an expiry could not be recorded");
+            return false;
+        }
+        tokio::time::sleep(RELEASE_RETRY).await;
     }
+    true
 }
 
 fn text(error: impl ToString) -> String {
@@ -159,22 +193,24 @@ struct Job {
     engine: Engine,
     target: String,
     care: CareSettings,
-    /// Where to restore, if a test is due.
-    scratch: Option<PathBuf>,
+    /// The directory for a test restore, if one is due.
+    test_in: Option<PathBuf>,
+    /// The time between scheduled full backups; zero if there are none.
+    period: Duration,
+    /// When the newest scheduled backup began.
+    newest_micros: Option<u64>,
     is_over: Box<dyn Fn() -> bool + Send>,
 }
 
 impl Job {
     fn run(&self, backups: Result<Backups, String>, mut results: Results) -> Results {
         let target = &self.target;
-        if let Some(scratch) = &self.scratch {
-            let _ = std::fs::remove_dir_all(scratch);
-            let tested = self.check_space(scratch).and(backups.clone()).and_then(|backups| {
-                let tested = self.test(&backups, scratch);
+        if let Some(parent) = &self.test_in {
+            let tested = self.prepare_scratch(parent).and_then(|scratch| {
+                let tested = self.test(&backups.clone()?, &scratch.work_path());
                 results.is_unsound = tested.is_err() && !self.is_short_of_space();
                 tested
             });
-            let _ = std::fs::remove_dir_all(scratch);
             match &tested {
                 Ok(()) => info!(backup_target = target, "the newest backup was restored as a test, and is sound"),
                 Err(why) => warn!(backup_target = target, why, "the test restore failed"),
@@ -183,7 +219,8 @@ impl Job {
             results.test_error = tested.err().unwrap_or_default();
         }
         if self.care.expires() {
-            let expired = backups.and_then(|backups| self.expire(&backups, &results));
+            let expired = backups.and_then(|backups| self.expire(&backups, &mut results));
+            results.expired_after_micros = self.newest_micros;
             let why = expired.err().unwrap_or_default();
             if !why.is_empty() && why != results.expiry_error {
                 warn!(backup_target = target, why, "old backups are not removed");
@@ -193,14 +230,16 @@ impl Job {
         results
     }
 
-    fn check_space(&self, scratch: &Path) -> Result<(), String> {
-        let parent = scratch.parent().unwrap_or(scratch);
+    fn prepare_scratch(&self, parent: &Path) -> Result<ScratchDir, String> {
+        // This comes first, because it frees the space of abandoned tests.
+        let scratch = ScratchDir::create(parent, SCRATCH_PREFIX)
+            .map_err(|error| format!("cannot create a directory in {}: {error}; set `test_dir`", parent.display()))?;
         let needed = self.engine.status().page_count * PAGE_BYTES as u64 + SPARE_BYTES;
         if RealDisk::new().free_bytes(parent).map_err(text)? < needed {
             let (parent, mib) = (parent.display(), needed >> 20);
             return Err(format!("{parent} has less than the {mib} MiB free that a test needs; set `test_dir`"));
         }
-        Ok(())
+        Ok(scratch)
     }
 
     /// Whether a test on the node's own disk must give way to writes.
@@ -220,30 +259,56 @@ impl Job {
         findings.first().map_or(Ok(()), |finding| Err(format!("the restored database fails the check: {finding}")))
     }
 
-    fn expire(&self, backups: &Backups, results: &Results) -> Result<(), String> {
-        let mut keep = Keep::default();
-        (keep.chains, keep.age) = (self.care.keep_chains.map(usize::from), self.care.keep_for);
-        let planned = backups.expire(keep, true).map_err(text)?;
-        if planned.removed.is_empty() {
+    fn expire(&self, backups: &Backups, results: &mut Results) -> Result<(), String> {
+        let waited_since = results.waits_since_micros.take();
+        if !self.remove_due_chains(backups, results.is_unsound)? {
             return Ok(());
         }
-        if results.is_unsound {
+        let now_micros = clock::now_micros();
+        if waited_since.is_none() {
+            info!(backup_target = self.target, "old backups stay until a restore, verification or seeding has ended");
+        }
+        let since = *results.waits_since_micros.insert(waited_since.unwrap_or(now_micros));
+        if clock::age(since, now_micros).is_some_and(|age| age >= READER_LIMIT) {
+            return Err("a restore, verification or seeding has been reading them for a day; end it".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns whether a due chain stays because it is being read.
+    fn remove_due_chains(&self, backups: &Backups, is_unsound: bool) -> Result<bool, String> {
+        let mut keep = Keep::default();
+        (keep.chains, keep.age) = (self.care.keep_chains.map(usize::from), self.care.keep_for);
+        let expire = |dry_run| backups.expire_by_period(keep, self.period, dry_run).map_err(text);
+        let planned = expire(true)?;
+        if planned.kept.is_empty() && self.newest_micros.is_some() {
+            return Err("the place holds none of the backups that were made; check that its disk is mounted".to_owned());
+        }
+        if planned.removed.is_empty() {
+            return Ok(false);
+        }
+        if is_unsound {
             return Err("the last test restore failed, so an older backup may be the last good one".to_owned());
+        }
+        // Reading the newest chain takes long, and is in vain while nothing may be removed.
+        let oldest = backups.list().map_err(text)?.chains.first().map(|chain| chain.full().backup_id());
+        if let Some(oldest) = oldest.filter(|oldest| planned.removed.contains(oldest))
+            && backups.is_being_read(&oldest).map_err(text)?
+        {
+            return Ok(true);
         }
         let read = backups.verify_newest(&mut |at| self.proceed(at));
         read.map_err(|error| format!("the newest chain cannot be read, so the older ones stay: {error}"))?;
         // An operator's backup may have begun a newer chain.
-        if (self.is_over)() || backups.expire(keep, true).map_err(text)?.kept != planned.kept {
-            return Ok(());
+        if (self.is_over)() || expire(true)?.kept != planned.kept {
+            return Ok(false);
         }
-        let done = backups.expire(keep, false).map_err(text)?;
-        info!(
-            backup_target = self.target,
-            backups = done.removed.len(),
-            bytes = done.bytes,
-            "old backups were removed"
-        );
-        Ok(())
+        let done = expire(false)?;
+        if !done.removed.is_empty() {
+            let (backups, bytes) = (done.removed.len(), done.bytes);
+            info!(backup_target = self.target, backups, bytes, "old backups were removed");
+        }
+        Ok(done.being_read.is_some())
     }
 
     fn proceed(&self, _: BackupProgress) -> ControlFlow<()> {
@@ -254,6 +319,22 @@ impl Job {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_expiry_is_due_until_one_has_followed_the_newest_backup() {
+        let record = Record { success_micros: Some(2), ..Record::default() };
+        let done = Results { expired_after_micros: Some(2), ..Results::default() };
+        let missed = Results { expired_after_micros: Some(1), ..Results::default() };
+        let waiting = Results { waits_since_micros: Some(3), ..done.clone() };
+        let failed = Results { expiry_error: "refused".to_owned(), ..done.clone() };
+        let pauses = [None, Some(Duration::ZERO), Some(READER_RETRY), Some(RETEST)];
+        let due = |results| pauses.map(|since_own| is_expiry_due(results, &record, since_own));
+        assert_eq!(due(&done), [false; 4]);
+        assert_eq!(due(&missed), [true, false, true, true]);
+        assert_eq!(due(&waiting), [true, false, true, true]);
+        assert_eq!(due(&failed), [true, false, false, true]);
+        assert!(!is_expiry_due(&missed, &Record::default(), None), "there is no backup yet");
+    }
 
     #[test]
     fn a_test_is_due_at_first_after_its_interval_and_an_hour_after_a_failure() {

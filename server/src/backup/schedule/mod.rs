@@ -21,8 +21,10 @@
 //! backup is due. Two nodes whose clocks disagree would then alternate without a pause. To prevent that, each node also
 //! measures the time since its own last turn with its monotonic clock, and takes at most one backup per period.
 //!
-//! Any node may retry a failed backup after [`RETRY`]. A node does not claim while it runs a manual backup. Records
-//! carry the cluster id, so a restored cluster ignores those of the old cluster.
+//! Any node may retry a failed backup after [`RETRY`]. A node does not claim a target while it runs a manual backup
+//! to it. Records carry the cluster id, so a restored cluster ignores those of the old cluster.
+//!
+//! Each target has a loop of its own, and reaches its place only from blocking threads. So a hung place delays no other.
 //!
 //! A record names no place, because nodes may reach one place by different paths. Instead, each node lists a place when it
 //! first meets it, at its start or after a reload. If it finds none of the backups that the record tells of, it clears
@@ -32,26 +34,33 @@
 //! | --- | --- |
 //! | `record` | reads and updates the replicated record |
 //! | `due` | the table above, as functions |
+//! | `silence` | how long a claim has been unchanged, across restarts |
 //! | `turn` | one backup, from its claim to its result |
 //! | `care` | test restores and expiry, in turns of their own |
+//! | `notes` | stores the results of `care` and the counts of `silence` |
 
 pub(crate) mod care;
 mod due;
+mod notes;
 pub mod record;
+mod silence;
 mod turn;
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
 use calamus_proto::v1::{Consistency, RunKind};
 use calamus_replication::{Leadership, Node};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::due::{Claimant, OwnTurns, kind_due, may_claim};
 use self::record::{Record, VersionedRecord};
+use self::silence::Silence;
 use self::turn::Turn;
 use super::runs::Runs;
 use super::targets::{CurrentTargets, PlaceUrl, Plan, Targets};
@@ -80,13 +89,14 @@ pub const RETRY: Duration = Duration::from_secs(60);
 /// This node's local state for one scheduled target.
 #[derive(Default)]
 struct TargetTimers {
-    /// The record's version, and when this node first saw that version.
-    seen: Option<(u64, Instant)>,
-    /// When this node first found a backup due at that version.
-    due_since: Option<Instant>,
+    silence: Silence,
+    /// The record's version when this node last found a chore due, and since when one is due at that version.
+    due_since: Option<(u64, Instant)>,
     own: OwnTurns,
-    /// When this node last began a test restore.
+    /// When this node last began a test restore that came to a result.
     tested: Option<std::time::Instant>,
+    /// When this node last finished an expiry, with any result.
+    expired: Option<Instant>,
     /// The place that this node has compared with the record.
     place: Option<PlaceUrl>,
 }
@@ -102,18 +112,35 @@ pub async fn keep(node: &Node, settings: &BackupSettings, targets: &Targets, run
 
 /// As [`keep`], with targets that may change. `home` is the default place for test restores.
 pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTargets, runs: &Runs) -> Infallible {
-    let targets = current.borrow().clone();
-    care::clear_scratch(node, home, &targets).await;
-    let mut all_timers = HashMap::<String, TargetTimers>::new();
+    care::clear_scratch(node, home);
+    let mut tended = HashSet::new();
+    let mut loops = FuturesUnordered::new();
+    loop {
+        let targets = current.borrow().clone();
+        for (target, plan) in targets.scheduled() {
+            if !tended.insert(target.clone()) {
+                continue;
+            }
+            if let Some(test_dir) = &plan.care.test_dir {
+                care::clear_scratch(node, test_dir);
+            }
+            loops.push(keep_target(node, home, &current, target.clone(), runs));
+        }
+        tokio::select! {
+            Some(never) = loops.next() => return never,
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// The loop of one target. It idles while a reload has taken the target's schedule away.
+async fn keep_target(node: &Node, home: &Path, current: &CurrentTargets, target: String, runs: &Runs) -> Infallible {
+    let mut timers = TargetTimers::default();
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let names: Vec<String> = current.borrow().scheduled().map(|(name, _)| name.clone()).collect();
-        for target in names {
-            let timers = all_timers.entry(target.clone()).or_default();
-            timers.tend(node, home, &current, &target, runs).await;
-        }
+        timers.tend(node, home, current, &target, runs).await;
     }
 }
 
@@ -121,7 +148,8 @@ pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTarge
 #[derive(Clone, Copy)]
 enum Chore {
     Backup(RunKind),
-    Test,
+    /// A test restore, an expiry, or both.
+    Care,
 }
 
 impl TargetTimers {
@@ -135,9 +163,14 @@ impl TargetTimers {
         runs: &Runs,
     ) -> Option<()> {
         let targets = current.borrow().clone();
-        let (plan, known) = (targets.plan(target)?, VersionedRecord::read(node, target).await?);
+        let plan = targets.plan(target).filter(|plan| plan.schedule.is_set())?;
+        let known = VersionedRecord::read(node, target).await?;
         let mut known = self.compare_place(node, &targets, target, known).await?;
-        let chore = self.chore_to_claim(node, target, plan, &known).filter(|_| runs.now().is_none())?;
+        let unchanged_for = self.silence.measure(node, target, &known).await;
+        let chore = self.chore_to_claim(node, target, plan, &known, unchanged_for)?;
+        if runs.is_busy(target, targets.place(target).ok()?) {
+            return None;
+        }
         if let Chore::Backup(kind) = chore {
             let (began, turn) = (Instant::now(), Turn::claim(node, target, known).await?);
             let result = turn.take(&targets, runs, kind, plan.schedule.bytes_per_second).await;
@@ -154,8 +187,13 @@ impl TargetTimers {
             known = VersionedRecord::read(node, target).await.filter(|known| known.record.running.is_none())?;
         }
         let is_test_due = self.is_test_due(node, target, plan, &known.record);
-        self.tested = is_test_due.then(std::time::Instant::now).or(self.tested);
-        care::look_after(node, home, current, target, known, is_test_due).await;
+        let began = std::time::Instant::now();
+        // Work that was cut short, or whose result is lost, stays due.
+        care::look_after(node, home, current, target, known, is_test_due).await?;
+        self.expired = Some(Instant::now());
+        if is_test_due {
+            self.tested = Some(began);
+        }
         Some(())
     }
 
@@ -200,20 +238,31 @@ impl TargetTimers {
         record.success_micros.is_some() && plan.care.test_every.is_some_and(is_due)
     }
 
+    fn is_care_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
+        let results = care::local(node.engine(), target, &plan.care);
+        let since_own = self.expired.map(|at| at.elapsed());
+        let is_expiry_due = plan.care.expires() && care::is_expiry_due(&results, record, since_own);
+        is_expiry_due || self.is_test_due(node, target, plan, record)
+    }
+
     /// What this node should claim now, if anything.
-    fn chore_to_claim(&mut self, node: &Node, target: &str, plan: &Plan, known: &VersionedRecord) -> Option<Chore> {
-        let now = Instant::now();
-        if self.seen.is_some_and(|(version, _)| version != known.version) {
-            (self.seen, self.due_since) = (None, None);
-        }
-        let (_, seen_at) = *self.seen.get_or_insert((known.version, now));
+    fn chore_to_claim(
+        &mut self,
+        node: &Node,
+        target: &str,
+        plan: &Plan,
+        known: &VersionedRecord,
+        unchanged_for: Duration,
+    ) -> Option<Chore> {
         let backup = kind_due(plan.schedule, &known.record, now_micros(), self.own).map(Chore::Backup);
-        let due = backup.or_else(|| self.is_test_due(node, target, plan, &known.record).then_some(Chore::Test))?;
+        let due = backup.or_else(|| self.is_care_due(node, target, plan, &known.record).then_some(Chore::Care))?;
+        self.due_since.take_if(|(version, _)| *version != known.version);
+        let (_, due_since) = *self.due_since.get_or_insert((known.version, Instant::now()));
         let claimant = Claimant {
             raft_id: node.engine().identity().raft_id.0,
             leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1,
-            unchanged_for: now - seen_at,
-            due_for: now - *self.due_since.get_or_insert(now),
+            unchanged_for,
+            due_for: due_since.elapsed(),
         };
         may_claim(&known.record, claimant).then_some(due)
     }

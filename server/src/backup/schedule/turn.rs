@@ -18,10 +18,10 @@ use crate::peer::clock::now_micros;
 
 /// How long to retry recording the result. After that the claim expires, and the next node finds the backup in the
 /// store.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The delay between those retries.
-const RELEASE_RETRY: Duration = Duration::from_millis(250);
+pub(super) const RELEASE_RETRY: Duration = Duration::from_millis(250);
 
 /// A backup that this node has claimed.
 pub(super) struct Turn<'t> {
@@ -80,7 +80,7 @@ impl<'t> Turn<'t> {
     }
 
     async fn run(&mut self, targets: &Targets, runs: &Runs, kind: RunKind, rate: Option<u64>) -> TurnResult {
-        let mut run = runs.begin(self.target, kind, self.is_over())?;
+        let mut run = runs.begin_in(self.target, targets.place(self.target)?, kind, self.is_over())?;
         let (engine, targets, target) = (self.node.engine().clone(), targets.clone(), self.target.to_owned());
         let back_up = move || {
             let mut full = false;

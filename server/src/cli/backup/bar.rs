@@ -8,6 +8,7 @@ use calamus_proto::v1;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::backup::describe;
+use crate::cli::interrupt;
 
 /// A progress bar. It is cleared on drop.
 pub struct Bar(ProgressBar);
@@ -23,10 +24,10 @@ impl Bar {
         Self(ProgressBar::new(0).with_style(style.expect("the template is well formed").progress_chars("=> ")))
     }
 
-    /// A progress callback for the engine. It never cancels.
+    /// A progress callback for the engine. It cancels after a signal ([`interrupt`]).
     pub fn show(&self, at: BackupProgress) -> ControlFlow<()> {
         self.update(&describe::progress(&at));
-        ControlFlow::Continue(())
+        if interrupt::is_requested() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     /// Shows a progress message.

@@ -20,9 +20,10 @@ use crate::backup::describe;
 use crate::backup::keys::{Key, KeySource};
 use crate::backup::targets::PlaceUrl;
 use crate::cli::common::print;
-use crate::cli::credentials::CredentialFlags;
-use crate::cli::{Endpoint, Exit, Failure, block_on, table};
+use crate::cli::credentials::{CredentialFlags, warn};
+use crate::cli::{Endpoint, Exit, Failure, block_on, interrupt, table};
 use crate::peer::clock;
+use crate::scratch::ScratchDir;
 
 /// Options of `backup list`.
 #[derive(Debug, Args)]
@@ -53,7 +54,18 @@ pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
         _ => unreachable!("clap requires --at, or --node with --target"),
     };
     let text = if args.json { words::document(&words::list_json(&found)) } else { words::list(&found) };
-    print(text, if found.problems.is_empty() { Exit::Done } else { Exit::No })
+    let is_empty = found.chains.is_empty() && found.leftovers.is_empty() && found.problems.is_empty();
+    if is_empty && let Some(at) = &args.at {
+        warn_of_no_backup(at);
+    }
+    print(text, if found.problems.is_empty() && !is_empty { Exit::Done } else { Exit::No })
+}
+
+/// Says why a location may have no backup.
+fn warn_of_no_backup(at: &PlaceUrl) {
+    let is_missing = at.directory().is_some_and(|directory| !directory.is_dir());
+    let why = if is_missing { "there is no such directory" } else { "it holds no complete backup" };
+    warn(&format!("nothing can be restored from {at}: {why}; check the URL and, for a disk, that it is mounted"));
 }
 
 fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Failure> {
@@ -96,22 +108,30 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     let backups = open(&args.at, &args.key)?;
     let bar = Bar::new(!args.json);
     let failed = |error: RestoreError| {
+        if matches!(error, RestoreError::Stopped) {
+            return Failure::new("the verification was interrupted", "it received a signal", "run it again");
+        }
         let next = if let RestoreError::Chain(error) = &error { advice(error) } else { CHECK_PLACE };
         Failure::new(format!("cannot verify the backups at {}", args.at), error, next)
     };
     let report = if args.deep {
         let parent = args.scratch.clone().unwrap_or_else(std::env::temp_dir);
-        let scratch = tempfile::Builder::new().prefix("calamus-verify-").tempdir_in(&parent).map_err(|error| {
+        let scratch = ScratchDir::create(&parent, "calamus-verify-").map_err(|error| {
             let what = format!("cannot create a directory in {}", parent.display());
             Failure::new(what, error, "choose another directory with --scratch")
         })?;
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-        let directory = scratch.path().join("restored");
+        let directory = scratch.work_path();
+        let _interrupt = interrupt::guard(interrupt::GRACE, scratch.remover());
         backups.verify_deep(&disk, &directory, &RestoreOptions::default(), &mut |at| bar.show(at)).map_err(failed)?
     } else {
+        let _interrupt = interrupt::guard(interrupt::GRACE, || {});
         backups.verify(&mut |at| bar.show(at)).map_err(failed)?
     };
     drop(bar);
+    if report.backups == 0 && report.problems.is_empty() {
+        warn_of_no_backup(&args.at);
+    }
     let text = if args.json { verify_json(args, &report) } else { verify_text(args, &report) };
     print(text, if report.is_sound() { Exit::Done } else { Exit::No })
 }
@@ -173,7 +193,11 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
         }
     }
     let report = backups.expire(keep, args.dry_run).map_err(|error| unreadable(&args.at, &error))?;
-    print(if args.json { expire_json(args, &report) } else { expire_text(args, &report) }, Exit::Done)
+    if report.kept.is_empty() {
+        warn_of_no_backup(&args.at);
+    }
+    let text = if args.json { expire_json(args, &report) } else { expire_text(args, &report) };
+    print(text, if report.kept.is_empty() { Exit::No } else { Exit::Done })
 }
 
 /// The longest gap between these times (microseconds since 1970), in days, if it exceeds both `kept` and a month.
@@ -186,13 +210,18 @@ fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
     let verb = if args.dry_run { "would remove" } else { "removed" };
     let lines: String = report.removed.iter().map(|id| format!("{verb} {id}\n")).collect();
     let (removed, size, kept) = (report.removed.len(), table::bytes(report.bytes), report.kept.len());
-    format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n")
+    let mut text = format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n");
+    if let Some(full) = &report.being_read {
+        text += &format!("{full} and the newer chains stay, because another process reads it; expire again later\n");
+    }
+    text
 }
 
 fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
     let ids = |ids: &[BackupId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
     words::document(&json!({
         "dry_run": args.dry_run, "removed": ids(&report.removed), "removed_bytes": report.bytes, "kept_chains": ids(&report.kept),
+        "being_read": report.being_read.as_ref().map(BackupId::as_str),
     }))
 }
 

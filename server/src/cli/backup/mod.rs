@@ -6,7 +6,7 @@
 //! | `manage` | `list`, `verify`, `expire` and `key`, which need no node |
 //! | `bar`, `words` | progress, tables and JSON, shared with `calamus restore` |
 //!
-//! As with `calamus check`, exit code 4 means that damage was found.
+//! As with `calamus check`, exit code 4 means that damage was found, or no backup at all.
 
 pub mod bar;
 mod manage;
@@ -41,12 +41,13 @@ enum BackupCommand {
     Follow(run::FollowArgs),
     /// Shows a node's current run, the result of its last run, and the newest backup of each target.
     Status(run::NodeArgs),
-    /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found.
+    /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found, or nothing.
     List(manage::ListArgs),
-    /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged; 1: unreadable.
+    /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged, or there is no backup; 1: unreadable.
     #[command(visible_alias = "check")]
     Verify(manage::VerifyArgs),
-    /// Removes old backups: whole chains, oldest first. Always keeps the newest chain.
+    /// Removes old backups: whole chains, oldest first. Always keeps the newest chain, and those that are being read.
+    /// Exit code 4: there is no backup.
     Expire(manage::ExpireArgs),
     /// Creates a key for encrypted backups. If FILE exists, the new key goes first, and the old ones still decrypt.
     Key {

@@ -22,7 +22,7 @@ use crate::cli::{Endpoint, Exit, Failure, block_on, table};
 use crate::peer;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Generous, because the node lists every target and retries an unresponsive bucket.
+/// Generous, because the node reads every manifest of every target.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The advice for a failed request.

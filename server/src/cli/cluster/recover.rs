@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::cli::backup::bar::Bar;
 use crate::cli::backup::words::moment;
 use crate::cli::common::print;
+use crate::cli::interrupt;
 use crate::cli::table::{self, log_id_json, or_dash};
 use crate::cli::{Exit, Failure};
 use crate::startup::refill;
@@ -84,6 +85,7 @@ fn choose<'f>(found: &'f [Survivor<'_>]) -> Result<&'f Survivor<'f>, Failure> {
 fn explain(what: &str, directory: &Path, error: &RestoreError) -> Failure {
     let next = match error {
         RestoreError::Locked(_) => "stop the node that runs there first",
+        RestoreError::Stopped => "run the same command again",
         RestoreError::Differs(_) => "run again without --i-accept-loss; `calamus check DIR` says what is damaged",
         RestoreError::Open(_) => "check the path given to --dir; `calamus check DIR` says what is damaged",
         _ => "check the disk and its free space; the directory is unchanged",
@@ -153,6 +155,7 @@ fn json(found: &Survivor<'_>) -> Value {
 
 fn run_recovery(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Survivor<'_>) -> Result<Exit, Failure> {
     let Survivor { directory, report } = chosen;
+    let _interrupt = interrupt::guard(interrupt::GRACE, || {});
     let bar = Bar::new(!args.json);
     let recovered = recover(
         disk,

@@ -32,7 +32,7 @@ mod fake_test;
 #[cfg(test)]
 mod session_test;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -142,7 +142,7 @@ fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Valu
 /// Replaces a JSON file atomically: writes `PATH.new`, syncs it, and renames it. Does not sync the directory.
 fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
-    let mut file = File::create(&temporary)?;
+    let mut file = calamus_disk::private::create_file(&temporary)?;
     file.write_all(&serde_json::to_vec_pretty(content)?)?;
     file.sync_all()?;
     fs::rename(&temporary, path)

@@ -117,7 +117,8 @@ struct SessionFile<'a> {
 impl SessionFile<'_> {
     /// Locks `FILE.lock`. Two commands that shared a file would send each other's transactions.
     fn lock(&self) -> Result<File, Failure> {
-        let file = File::create(self.path.with_added_extension("lock"));
+        let file =
+            calamus_disk::private::options().write(true).create(true).open(self.path.with_added_extension("lock"));
         let file = file.map_err(|error| self.unusable(error).with_next("check the path"))?;
         file.try_lock().map(|()| file).map_err(|error| match error {
             TryLockError::WouldBlock => {

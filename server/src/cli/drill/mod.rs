@@ -186,6 +186,9 @@ fn check(file: &std::path::Path, json: bool) -> Result<Exit, Failure> {
             (all.operations().len(), verdict.is_ok(), verdict.to_string())
         }
     };
+    if operations == 0 {
+        return Err(cannot("it holds no operation".to_owned()));
+    }
     let text = if json {
         format!("{}\n", json!({ "operations": operations, "good": good, "verdict": words }))
     } else {

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use calamus_engine::TreeKind;
-use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage};
+use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage_until};
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::{node_disk, open_advice, print_report, progress_bar};
 use crate::cli::data::bytes::to_hex;
-use crate::cli::{Exit, Failure, table};
+use crate::cli::{Exit, Failure, interrupt, table};
 
 /// Copies the readable data of a stopped node into a new standalone database, and lists the data that is lost.
 ///
@@ -30,8 +30,15 @@ pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
     let disk = node_disk(&args.dir, &what)?;
     let bad_path = |error: std::io::Error| Failure::new(&what, error, "check the paths, and their permissions");
     let (from, to) = (args.dir.canonicalize().map_err(bad_path)?, absolute(&args.to).map_err(bad_path)?);
-    let report = salvage(&disk, &from, &to, &mut progress_bar(!args.json, "copying trees", "finding orphaned pages"))
-        .map_err(|error| Failure::new(what, &error, advice(&error)))?;
+    let _interrupt = interrupt::guard(interrupt::GRACE, || {});
+    let report = salvage_until(
+        &disk,
+        &from,
+        &to,
+        &mut progress_bar(!args.json, "copying trees", "finding orphaned pages"),
+        interrupt::is_requested,
+    )
+    .map_err(|error| Failure::new(what, &error, advice(&error)))?;
     print_report(if args.json { format!("{:#}", to_json(&report)) } else { to_text(&report) }, report.is_complete())
 }
 
@@ -51,6 +58,7 @@ fn advice(error: &SalvageError) -> &'static str {
         SalvageError::Write(_) | SalvageError::Storage(_) => {
             "check the disk and free space of the new directory; the partial copy was removed"
         }
+        SalvageError::Stopped => "the partial copy was removed; run the same command again",
         SalvageError::NewIsDamaged(_) => "choose a directory on another disk",
         _ => "choose another directory for the result",
     }

@@ -1,6 +1,6 @@
 //! The `--position` file of a watch.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -24,7 +24,7 @@ pub(super) fn save(path: &Path, position: &Position) -> Result<(), Failure> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     let temporary = path.with_file_name(name);
-    let saved = File::create(&temporary).and_then(|mut file| {
+    let saved = calamus_disk::private::create_file(&temporary).and_then(|mut file| {
         writeln!(file, "{position}")?;
         file.sync_all()?;
         fs::rename(&temporary, path)

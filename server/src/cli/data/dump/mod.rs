@@ -146,6 +146,7 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     };
     let (is_resumed, begun) = (!progress.marks.is_empty(), Instant::now());
     let output = Output::open(&args.file).map_err(|error| args.unwritable(&error))?;
+    let _interrupt = args.position.is_none().then(|| output.discard_on_signal());
     let bar = progress_bar(client, &args).await;
     let mut dump = Dump { client, output, progress, position_file: args.position.as_deref(), bar };
     let ended = dump.run().await;

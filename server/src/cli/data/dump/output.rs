@@ -1,14 +1,18 @@
 //! Where a dump goes. A file is written as `FILE.partial`, and gets its name only when it is complete and synced.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
+use calamus_disk::private;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::position::Mark;
+use crate::cli::interrupt;
 
 /// A sync starts in the background after this many bytes, so that the disk works while the scan does.
 const SYNC_EVERY_BYTES: u64 = 64 << 20;
@@ -43,11 +47,12 @@ impl Output {
         // Replace the target of a symbolic link, not the link.
         let complete = if existing.is_some() { fs::canonicalize(path) } else { std::path::absolute(path) }?;
         let partial = complete.with_added_extension("partial");
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(&partial)?;
+        let file = private::options().read(true).write(true).create(true).truncate(false).open(&partial)?;
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another dump is writing it"));
         }
-        existing.map_or(Ok(()), |metadata| file.set_permissions(metadata.permissions()))?;
+        // An earlier partial file may have a wider mode. Some file systems have no modes, and refuse this.
+        let _ = file.set_permissions(Permissions::from_mode(private::FILE_MODE));
         Ok(Output::new(file, Some(Paths { partial, complete })))
     }
 
@@ -114,9 +119,19 @@ impl Output {
     pub fn complete(&mut self) -> io::Result<()> {
         self.wait_for_sync()?;
         let Some(Paths { partial, complete }) = &self.paths else { return Ok(()) };
+        // A file that is replaced keeps the mode that its owner gave it.
+        if let Ok(replaced) = fs::metadata(complete) {
+            self.file.set_permissions(replaced.permissions())?;
+        }
         self.file.sync_all()?;
         fs::rename(partial, complete)?;
         File::open(complete.parent().expect("an absolute path of a file has a parent"))?.sync_all()
+    }
+
+    /// Makes a signal remove the partial file, for as long as the guard lives.
+    pub fn discard_on_signal(&self) -> Option<interrupt::Guard> {
+        let partial = self.paths.as_ref()?.partial.clone();
+        Some(interrupt::guard(Duration::ZERO, move || drop(fs::remove_file(partial))))
     }
 
     /// Removes the partial file.

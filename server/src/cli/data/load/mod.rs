@@ -20,7 +20,6 @@ mod spill;
 mod summary;
 mod window;
 
-use std::fs::OpenOptions;
 use std::io;
 use std::path::PathBuf;
 
@@ -120,7 +119,7 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
 async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Failure> {
     let position = position(client, args, &input)?;
     let append = |path: &PathBuf| {
-        let file = OpenOptions::new().append(true).create(true).open(path);
+        let file = calamus_disk::private::options().append(true).create(true).open(path);
         file.map_err(|error| Failure::new(format!("cannot append to {}", path.display()), error, "check the path"))
     };
     let acknowledged = args.acknowledged.as_ref().map(append).transpose()?;

@@ -11,8 +11,8 @@
 //! | a dropped writer leaves nothing | the upload is aborted |
 //! | a read past the end is empty | a rejected range is compared with the object's size |
 //!
-//! A killed process leaves an incomplete upload, which the service keeps but does not list. The bucket should have a
-//! lifecycle rule that removes such uploads.
+//! `upload.rs` also frees the uploads of killed processes, and `locks.rs` keeps the locks. Both store small objects in
+//! folders of their own, which listings omit.
 //!
 //! Memory holds one piece being filled and [`PIECES_UNDER_WAY`] being uploaded, of [`PIECE_BYTES`] each.
 //!
@@ -20,19 +20,21 @@
 //! `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_ALLOW_HTTP=true` for a service without TLS, and the other
 //! variables that `object_store` reads. Transient failures (5xx, broken connections) are retried; see [`RetryPolicy`].
 
+mod locks;
+mod upload;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_engine::backup::{BackupStore, ObjectInfo, ObjectWriter, StoreError};
+use calamus_engine::backup::{BackupStore, LockMode, ObjectInfo, ObjectLock, ObjectWriter, StoreError};
 use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::buffered::BufWriter;
 use object_store::path::Path;
-use object_store::{BackoffConfig, Error, ObjectStore, ObjectStoreExt, RetryConfig};
-use tokio::io::AsyncWriteExt;
+use object_store::{BackoffConfig, Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 use tokio::runtime::Runtime;
 
+use self::upload::Upload;
 use crate::failure::Failure;
 
 /// The size of one piece of a multipart upload. This is the minimum that S3 allows, except for the last piece.
@@ -88,6 +90,7 @@ impl Drop for StoreRuntime {
 }
 
 /// A bucket, or a prefix within a bucket.
+#[derive(Clone)]
 pub struct BucketStore {
     runtime: Arc<StoreRuntime>,
     bucket: Arc<AmazonS3>,
@@ -130,6 +133,18 @@ impl BucketStore {
     fn path(&self, name: &str) -> Path {
         self.prefix.parts().chain(Path::from(name).parts()).collect()
     }
+
+    /// The objects in a folder and below it, with their names in this store.
+    async fn objects_in(&self, folder: &str) -> Result<Vec<(String, ObjectMeta)>, Error> {
+        let listed: Vec<ObjectMeta> = self.bucket.list(Some(&self.path(folder))).try_collect().await?;
+        let named = listed.into_iter().filter_map(|object| Some((self.name_of(&object.location)?, object)));
+        Ok(named.collect())
+    }
+
+    fn name_of(&self, path: &Path) -> Option<String> {
+        let parts: Vec<_> = path.prefix_match(&self.prefix)?.collect();
+        Some(parts.iter().map(AsRef::as_ref).collect::<Vec<_>>().join("/"))
+    }
 }
 
 fn failed(operation: &'static str, name: &str, error: &dyn std::fmt::Display) -> StoreError {
@@ -138,10 +153,7 @@ fn failed(operation: &'static str, name: &str, error: &dyn std::fmt::Display) ->
 
 impl BackupStore for BucketStore {
     fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError> {
-        let bucket: Arc<dyn ObjectStore> = self.bucket.clone();
-        let writer = BufWriter::with_capacity(bucket, self.path(name), PIECE_BYTES);
-        let writer = writer.with_max_concurrency(PIECES_UNDER_WAY);
-        Ok(Box::new(Upload { runtime: self.runtime.clone(), writer: Some(writer), name: name.to_owned() }))
+        Ok(Box::new(Upload::new(self.clone(), name)))
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
@@ -172,17 +184,14 @@ impl BackupStore for BucketStore {
     fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         // The client lists only by whole path segments. The rest of the prefix is filtered below.
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let within = self.path(folder);
-        let listed = self.runtime.block_on(self.bucket.list(Some(&within)).try_collect::<Vec<_>>());
-        let listed = listed.map_err(|error| failed("listing", prefix, &error))?;
-        let mut found: Vec<_> = listed
-            .into_iter()
-            .filter_map(|object| {
-                let parts: Vec<_> = object.location.prefix_match(&self.prefix)?.collect();
-                let name = parts.iter().map(AsRef::as_ref).collect::<Vec<_>>().join("/");
-                name.starts_with(prefix).then_some(ObjectInfo { name, bytes: object.size })
-            })
-            .collect();
+        let listed = self.runtime.block_on(self.objects_in(folder));
+        let mut found = Vec::new();
+        for (name, object) in listed.map_err(|error| failed("listing", prefix, &error))? {
+            let is_internal = name.starts_with(locks::FOLDER) || name.starts_with(upload::FOLDER);
+            if name.starts_with(prefix) && !is_internal {
+                found.push(ObjectInfo { name, bytes: object.size });
+            }
+        }
         found.sort();
         Ok(found)
     }
@@ -193,34 +202,13 @@ impl BackupStore for BucketStore {
             Err(error) => Err(failed("deletion", name, &error)),
         }
     }
-}
 
-struct Upload {
-    runtime: Arc<StoreRuntime>,
-    /// `None` after `finish`.
-    writer: Option<BufWriter>,
-    name: String,
-}
-
-impl ObjectWriter for Upload {
-    fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
-        let writer = self.writer.as_mut().expect("not finished");
-        let put = self.runtime.block_on(writer.put(Bytes::copy_from_slice(bytes)));
-        put.map_err(|error| failed("upload", &self.name, &error))
+    fn lock(&self, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, StoreError> {
+        locks::take(self, name, mode).map_err(|error| failed("locking", name, &error))
     }
 
-    fn finish(mut self: Box<Self>) -> Result<(), StoreError> {
-        let mut writer = self.writer.take().expect("it is finished once");
-        // A failed completion aborts the upload.
-        self.runtime.block_on(writer.shutdown()).map_err(|error| failed("upload", &self.name, &error))
-    }
-}
-
-impl Drop for Upload {
-    fn drop(&mut self) {
-        let Some(mut writer) = self.writer.take() else { return };
-        if let Err(error) = self.runtime.block_on(writer.abort()) {
-            tracing::warn!(%error, object = self.name, "cannot abort an upload; a lifecycle rule must remove it");
-        }
+    fn discard_unfinished(&self, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
+        let discarded = self.runtime.block_on(upload::discard(self, is_abandoned));
+        discarded.map_err(|error| failed("clean-up", upload::FOLDER, &error))
     }
 }
