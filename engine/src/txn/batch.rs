@@ -96,6 +96,12 @@ impl Batch {
         self.superblock.timeline = timeline;
     }
 
+    /// Leaves the txn ids up to `last` unused. No transaction may follow in this batch.
+    pub(crate) fn skip_txn_ids(&mut self, last: TxnId) {
+        assert!(self.open.is_none() && !self.is_empty(), "ids are skipped after the last transaction");
+        self.last_txn = self.last_txn.max(last);
+    }
+
     /// Limits the size of the record; [`Self::seal`] enforces the limit. It is capped at 16 MiB and at the capacity of
     /// a journal segment.
     ///

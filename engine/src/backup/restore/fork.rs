@@ -16,6 +16,9 @@
 //!   therefore seeded with pages, and never gets a log whose base state it lacks.
 //! - The consensus layer finds a non-empty log with this node as the only member, so no bootstrap is needed. M and F
 //!   have the highest term of the restored log and the directory's vote. A lower vote is raised to that term.
+//! - For a node, F also skips the txn ids up to the wall clock in microseconds. Txn ids are versions and fencing numbers,
+//!   and clients may have seen later ones than the backup holds, also from other restores. A cluster commits less than one
+//!   transaction a microsecond, so its txn id stays below the clock, and each later fork passes it.
 
 use std::sync::Arc;
 
@@ -39,6 +42,9 @@ use crate::txn::{Batch, Staged};
 
 /// Has one entry for each restore in the database's history. The key is the big-endian txn id of the record F.
 const TREE: &str = "$timelines";
+
+/// The least number of txn ids that a fork skips if the clock is behind the restored txn id.
+const MARGIN_TXNS: u64 = 1_000_000_000;
 
 /// A value in the tree, stored as JSON.
 #[derive(Serialize, Deserialize)]
@@ -91,7 +97,8 @@ pub(super) fn fork(
     let meta = NodeMeta { generation, identity, checkpoint: state.clone(), target: state, purged: None, segment_bytes };
     let store = Arc::new(open_store(disk, directory, &meta, options, Arc::default(), destination.lock.clone())?.store);
 
-    let staged = stage_fork(&store, restored, timeline, wall_micros)?;
+    let skip_to = node.membership.map(|_| last_skipped(restored.state.txn_id, wall_micros));
+    let staged = stage_fork(&store, restored, timeline, skip_to, wall_micros)?;
     let frame = frame_after(start, FrameKind::Record, staged.payload);
     append_checked(&store.journal, vec![frame.clone()])?;
     store.apply(&frame)?;
@@ -101,11 +108,21 @@ pub(super) fn fork(
     Ok((NodeMeta { checkpoint: view.applied.clone(), target: view.applied.clone(), ..meta }, timeline))
 }
 
+/// The txn id after which the new timeline continues.
+fn last_skipped(restored: TxnId, wall_micros: u64) -> TxnId {
+    if wall_micros > restored.0 {
+        return TxnId(wall_micros);
+    }
+    // Even a wrong clock runs, and so tells two restores of one backup apart.
+    TxnId(restored.0 + MARGIN_TXNS + wall_micros % MARGIN_TXNS)
+}
+
 /// Stages the record F.
 fn stage_fork(
     store: &Arc<Store>,
     restored: &StateTracker,
     timeline: Timeline,
+    skip_to: Option<TxnId>,
     wall_micros: u64,
 ) -> Result<Staged, RestoreError> {
     let mut batch = Batch::begin(store.clone())?;
@@ -128,6 +145,9 @@ fn stage_fork(
     let value = serde_json::to_vec(&fork).expect("strings and numbers are always JSON");
     batch.put(TREE, &txn_id.0.to_be_bytes(), &value)?;
     batch.commit_txn();
+    if let Some(last) = skip_to {
+        batch.skip_txn_ids(last);
+    }
     Ok(batch.seal(wall_micros)?.expect("the batch is not empty"))
 }
 
@@ -188,6 +208,12 @@ fn shared(forks: &[ForkPoint], ancestor: Timeline) -> Option<TxnId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn txn_ids_continue_at_the_clock_unless_it_is_behind() {
+        assert_eq!(last_skipped(TxnId(12), 5_000), TxnId(5_000));
+        assert_eq!(last_skipped(TxnId(9_000), 5_000), TxnId(1_000_014_000));
+    }
 
     #[test]
     fn history_is_shared_up_to_the_fork_point() {
