@@ -8,20 +8,20 @@
 //! - **Same leader.** It reads its clock after the request has arrived, and ends the lease only a time to live later. The
 //!   end is a transaction that checks this again, in the same order as the renewals.
 //! - **Later leader.** A renewal is answered only after a quorum has confirmed its leader, so any later leader starts
-//!   after it was sent. That leader gives every lease its full time again.
+//!   after it was sent. That leader gives every lease its full time again, less the time for which
+//!   [`IdleTimes`](super::IdleTimes) proves that it was not renewed.
 //! - **Earlier leader.** It may believe that a lease has ended, but it can commit nothing.
-//! - **Clocks.** No wall time is used, and no reading is stored or sent. A leap of the monotonic clock, or a pause of the
-//!   process, counts as at most [`MAX_STEP`]. Each lease gets a thousandth extra, twice what time daemons may slew.
+//! - **Clocks.** No wall time is used, and no two nodes' readings are compared. A leap of the monotonic clock, or a pause of the
+//!   process, counts as at most half a second. Each lease gets a thousandth extra, twice what time daemons may slew.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use calamus_disk::ids::TxnId;
 
-use super::LayerError;
+use super::led_time::SteadyClock;
+use super::{LayerError, time_left};
 
-/// The most time that passes between two readings. The leader takes one ten times a second.
-const MAX_STEP: Duration = Duration::from_millis(500);
 /// The most leases that one call of [`LeaseClock::due`] looks at, and returns.
 const LOOKED_AT: usize = 1024;
 const RETURNED: usize = 256;
@@ -34,7 +34,7 @@ const RETURNED: usize = 256;
 pub struct LeaseClock {
     /// Time without leaps and pauses.
     now: Duration,
-    last_reading: Option<Duration>,
+    clock: SteadyClock,
     leases: HashMap<u64, Times>,
     /// Each lease once, at its [`Times::check_at`].
     checks: BTreeSet<(Duration, u64)>,
@@ -43,6 +43,8 @@ pub struct LeaseClock {
 #[derive(Clone, Copy, Debug)]
 struct Times {
     renewed: Duration,
+    /// How long it had been idle at `renewed`, if that is when this node began to lead.
+    inherited: Duration,
     /// It cannot have expired before this. A renewal leaves it alone, and so costs one lookup.
     check_at: Duration,
     /// The staged transaction that granted or ended it. An earlier state does not tell whether it exists.
@@ -54,22 +56,36 @@ impl LeaseClock {
     pub fn restart(&mut self, reading: Duration, stored: impl IntoIterator<Item = u64>) {
         self.advance(reading);
         // Another leader may have granted an id again, with a shorter time.
-        self.leases.values_mut().for_each(|times| (times.renewed, times.check_at) = (self.now, self.now));
+        for times in self.leases.values_mut() {
+            *times = Times::new(self.now, times.changed_by);
+        }
         self.checks = self.leases.keys().map(|id| (self.now, *id)).collect();
         stored.into_iter().for_each(|id| self.renew(reading, id));
+    }
+
+    /// Directly after [`Self::restart`]: shortens the time of leases that were idle under earlier leaders.
+    pub fn inherit(&mut self, idle_times: impl IntoIterator<Item = (u64, Duration)>) {
+        for (id, idle) in idle_times {
+            if let Some(times) = self.leases.get_mut(&id) {
+                times.inherited = idle;
+            }
+        }
     }
 
     /// Starts the time of a lease that the transaction `txn` grants.
     pub fn grant(&mut self, reading: Duration, id: u64, txn: TxnId) {
         self.advance(reading);
-        self.set(id, Times { renewed: self.now, check_at: self.now, changed_by: txn });
+        self.set(id, Times::new(self.now, txn));
     }
 
     /// Restarts the time of a lease.
     pub fn renew(&mut self, reading: Duration, id: u64) {
         self.advance(reading);
         match self.leases.get_mut(&id) {
-            Some(times) => times.renewed = self.now,
+            Some(times) => {
+                times.renewed = self.now;
+                times.inherited = Duration::ZERO;
+            }
             None => self.grant(reading, id, TxnId(0)),
         }
     }
@@ -84,7 +100,8 @@ impl LeaseClock {
     /// How much is left of `ttl`.
     pub fn remaining(&mut self, reading: Duration, id: u64, ttl: Duration) -> Duration {
         self.advance(reading);
-        self.leases.get(&id).map_or(ttl, |times| ttl.saturating_sub(self.now - times.renewed))
+        let Some(times) = self.leases.get(&id) else { return ttl };
+        time_left(ttl, times.inherited).saturating_sub(self.now - times.renewed)
     }
 
     /// Whether a lease with this time to live may be ended now.
@@ -133,9 +150,7 @@ impl LeaseClock {
     }
 
     fn advance(&mut self, reading: Duration) {
-        let last = self.last_reading.unwrap_or(reading);
-        self.now += reading.saturating_sub(last).min(MAX_STEP);
-        self.last_reading = Some(last.max(reading));
+        self.now = self.clock.advance(reading);
     }
 
     fn set(&mut self, id: u64, times: Times) {
@@ -147,7 +162,14 @@ impl LeaseClock {
 }
 
 impl Times {
+    fn new(now: Duration, changed_by: TxnId) -> Self {
+        Self { renewed: now, inherited: Duration::ZERO, check_at: now, changed_by }
+    }
+
     fn deadline(&self, ttl: Duration) -> Duration {
-        self.renewed.saturating_add(ttl).saturating_add(ttl / 1000)
+        // The extra time counts from the last renewal, also if that was under an earlier leader.
+        let inherited = self.inherited.saturating_sub(ttl / 1000);
+        let extra = (ttl / 1000).saturating_sub(self.inherited);
+        self.renewed.saturating_add(time_left(ttl, inherited)).saturating_add(extra)
     }
 }

@@ -19,6 +19,7 @@ use crate::error::{TxnError, reason};
 pub(crate) trait Erased: Send {
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Bytes) -> Result<Bytes, LayerError>;
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError>;
+    fn succeed(&mut self, previous_term: Option<Term>);
     fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError>;
     fn follow(&mut self);
     fn forget(&mut self);
@@ -36,6 +37,10 @@ impl<L: Layer> Erased for L {
 
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
         Layer::recover(self, state)
+    }
+
+    fn succeed(&mut self, previous_term: Option<Term>) {
+        Layer::succeed(self, previous_term);
     }
 
     fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
@@ -64,6 +69,8 @@ pub(crate) struct Slot<L: ?Sized = dyn Erased> {
     pub(crate) name: &'static str,
     /// The term for which [`Layer::lead`] has yet to succeed.
     pub(crate) must_lead: Option<Term>,
+    /// The term before that one in the log.
+    pub(crate) previous_term: Option<Term>,
     /// Whether it has written in the open transaction.
     pub(crate) has_written: bool,
     /// The answers to its chores that are still running.
@@ -75,7 +82,15 @@ pub(crate) struct Slot<L: ?Sized = dyn Erased> {
 
 impl<L: Layer> Slot<L> {
     pub(crate) fn new(layer: L) -> Self {
-        Self { name: L::NAME, must_lead: None, has_written: false, chores: Vec::new(), is_failing: false, layer }
+        Self {
+            name: L::NAME,
+            must_lead: None,
+            previous_term: None,
+            has_written: false,
+            chores: Vec::new(),
+            is_failing: false,
+            layer,
+        }
     }
 }
 

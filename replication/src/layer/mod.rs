@@ -52,10 +52,15 @@
 //!
 //! What a request writes is only *staged*, and may be lost. So the trees are the truth, and a layer's memory is either a
 //! cache that [`Layer::forget`] clears, or harmless if it is ahead of the trees, like a [`LeaseClock`].
+//!
+//! A timer in memory begins again with each leader, and never runs out if leaders change often enough. [`LedTime`] and
+//! [`IdleTimes`] count across leaders.
 
 mod clock;
 pub(crate) mod erased;
 pub(crate) mod feed;
+mod idle;
+mod led_time;
 mod txn;
 
 #[cfg(test)]
@@ -74,6 +79,9 @@ use prost::Message;
 pub use self::clock::LeaseClock;
 use self::erased::Slot;
 pub use self::feed::FeedReader;
+pub use self::idle::IdleTimes;
+pub(crate) use self::idle::time_left;
+pub use self::led_time::LedTime;
 pub use self::txn::LayerTxn;
 use crate::error::{TxnError, reason};
 
@@ -101,6 +109,10 @@ pub trait Layer: Send + 'static {
     fn recover(&mut self, _state: &ReadTxn) -> Result<(), LayerError> {
         Ok(())
     }
+
+    /// Called before [`Layer::lead`], with the last earlier term that has an entry in the log, if this node still knows it.
+    /// No leader in between has answered a request.
+    fn succeed(&mut self, _previous_term: Option<Term>) {}
 
     /// Called when this node begins to lead, with a state that has all commits of earlier terms. After a lost quorum,
     /// it may be called again for the same term.

@@ -47,8 +47,9 @@ impl Hosted {
         own.into_iter().chain(self.others.0.iter_mut().map(|slot| &mut **slot))
     }
 
-    pub(crate) fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) {
+    pub(crate) fn lead(&mut self, term: Term, previous_term: Option<Term>, state: &ReadTxn, now: Duration) {
         for slot in self.all() {
+            slot.previous_term = previous_term;
             slot.must_lead = Some(term);
             if let Err(error) = try_to_lead(slot, state, now) {
                 report(slot, &error);
@@ -201,7 +202,11 @@ fn is_final(error: &TxnError) -> bool {
 
 fn try_to_lead(slot: &mut Slot, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
     if let Some(term) = slot.must_lead {
-        slot.guarded(|layer| layer.lead(term, state, now))?;
+        let previous_term = slot.previous_term;
+        slot.guarded(|layer| {
+            layer.succeed(previous_term);
+            layer.lead(term, state, now)
+        })?;
         slot.must_lead = None;
     }
     Ok(())

@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `$leases` | id, big endian | [`Stored`] |
 //! | `$leases.keys` | id, and 16 bytes of a hash of tree and key | [`Bound`] |
+//! | `$leases.idle` | see [`IdleTimes`] | |
 //!
 //! A binding names the version that it was made for. A later write changes the version, and so releases the key. That is
 //! why ordinary puts need not know about leases.
@@ -23,10 +24,11 @@ use prost::{Message, Oneof};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::error::{TxnError, reason};
-use crate::layer::{Layer, LayerError, LayerTxn, LeaseClock};
+use crate::layer::{IdleTimes, Layer, LayerError, LayerTxn, LeaseClock};
 
 pub(crate) const TREE: &str = "$leases";
 const KEYS: &str = "$leases.keys";
+const IDLE: &str = "$leases.idle";
 
 const TTL_MILLIS: std::ops::RangeInclusive<u64> = 1_000..=30 * 86_400_000;
 const MAX_LEASES: u64 = 100_000;
@@ -56,7 +58,7 @@ struct Bound {
 
 #[derive(Message)]
 pub(crate) struct Request {
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6")]
     pub(crate) kind: Option<Kind>,
 }
 
@@ -72,6 +74,9 @@ pub(crate) enum Kind {
     Revoke(u64),
     #[prost(uint64, tag = "5")]
     Expire(u64),
+    /// A chore, which never leaves the leader.
+    #[prost(message, tag = "6")]
+    StoreIdleTimes(()),
 }
 
 #[derive(Message)]
@@ -97,9 +102,15 @@ impl Stored {
     }
 }
 
-#[derive(Default)]
 pub(crate) struct Leases {
     clock: LeaseClock,
+    idle: IdleTimes,
+}
+
+impl Default for Leases {
+    fn default() -> Self {
+        Self { clock: LeaseClock::default(), idle: IdleTimes::new(IDLE) }
+    }
 }
 
 impl Layer for Leases {
@@ -114,6 +125,7 @@ impl Layer for Leases {
             Kind::Renew(id) => {
                 let lease = living(txn, id)?;
                 self.clock.renew(now, id);
+                self.idle.clear(txn, id)?;
                 response.state = self.state(now, id, lease);
             }
             Kind::Describe(id) => {
@@ -129,11 +141,16 @@ impl Layer for Leases {
                     self.end(txn, id)?;
                 }
             }
+            Kind::StoreIdleTimes(()) => self.idle.store(txn)?,
         }
         Ok(response)
     }
 
-    fn lead(&mut self, _: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+    fn succeed(&mut self, previous_term: Option<Term>) {
+        self.idle.succeed(previous_term);
+    }
+
+    fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
         let mut ids = Vec::new();
         if let Some(mut cursor) = state.cursor(TREE)? {
             let mut found = cursor.first()?;
@@ -144,14 +161,20 @@ impl Layer for Leases {
                 found = cursor.next()?;
             }
         }
+        let idle_times = self.idle.lead(term, state, now, &ids)?;
         self.clock.restart(now, ids);
+        self.clock.inherit(idle_times);
         Ok(())
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
         let ttl_of = |id: u64| Ok(Stored::read(state.get(TREE, &id.to_be_bytes())?)?.map(Stored::ttl));
         let due = self.clock.due(now, state.txn_id(), ttl_of)?;
-        Ok(due.into_iter().map(|id| Request { kind: Some(Kind::Expire(id)) }).collect())
+        let mut chores: Vec<Kind> = due.into_iter().map(Kind::Expire).collect();
+        if self.idle.is_due(state, now)? {
+            chores.push(Kind::StoreIdleTimes(()));
+        }
+        Ok(chores.into_iter().map(|kind| Request { kind: Some(kind) }).collect())
     }
 }
 
@@ -198,6 +221,7 @@ impl Leases {
             txn.delete(KEYS, &place)?;
         }
         txn.delete(TREE, &id.to_be_bytes())?;
+        self.idle.clear(txn, id)?;
         Ok(RevokeLeaseResponse { revoked: true, deleted_keys })
     }
 }

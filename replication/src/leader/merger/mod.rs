@@ -46,6 +46,8 @@ mod chain_test;
 #[cfg(test)]
 mod confirm_test;
 #[cfg(test)]
+mod idle_test;
+#[cfg(test)]
 mod layer_test;
 #[cfg(test)]
 mod lease_test;

@@ -188,6 +188,12 @@ impl Worker {
             answers.done_bytes += waiting.bytes;
             return None;
         }
+        if let Some(session) = waiting.request.session
+            && let Err(error) = self.layers.sessions().wake(batch, session)
+        {
+            answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
+            return None;
+        }
         if !batch.is_empty() && batch.record_bytes_bound() + waiting.bytes > self.options.record_bytes {
             return Some(waiting);
         }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use calamus_disk::ids::Term;
+use calamus_disk::ids::{LogIndex, Term};
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::BatchError;
 use calamus_proto::v1::operation::Kind;
@@ -293,7 +293,9 @@ impl Worker {
     fn enter_term(&mut self, term: Term) {
         self.drop_staged();
         let now = Duration::from_micros(self.uptime_micros());
-        self.layers.lead(term, &self.engine.read(), now);
+        self.layers.lead(term, term_before(&self.engine, term), &self.engine.read(), now);
+        // The first chores do not wait, so that even a short term passes on what the layers have counted.
+        self.chore_timer = Some(Box::pin(sleep(Duration::ZERO)));
         if self.chain.newest(term).is_some() {
             // This node led the same term before, and some of those batches have no outcome yet.
             self.mode = Mode::Settling { confirmed: None };
@@ -417,6 +419,25 @@ impl Worker {
             send_all(batch.answers, &unknown);
         }
     }
+}
+
+/// The term of the last applied entry before those of `term`; `None` if there is none, or if it was purged long ago.
+fn term_before(engine: &Engine, term: Term) -> Option<Term> {
+    let applied = engine.applied().log_id?;
+    // Terms never fall along the log, so a binary search finds where `term` begins.
+    let mut begins = 0;
+    let mut end = applied.index.0 + 1;
+    while begins < end {
+        let middle = begins.midpoint(end);
+        if engine.log_id(LogIndex(middle)).is_some_and(|entry| entry.term >= term) {
+            end = middle;
+        } else {
+            begins = middle + 1;
+        }
+    }
+    let index = LogIndex(begins.checked_sub(1)?);
+    let entry = engine.log_id(index).or(engine.log_state().last_purged)?;
+    (entry.index == index && entry.term < term).then_some(entry.term)
 }
 
 async fn confirm_applied(consensus: &dyn Consensus, term: Term) -> Result<(), crate::consensus::ReadIndexError> {

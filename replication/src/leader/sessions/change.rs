@@ -25,7 +25,7 @@ const EXPIRED_AT_ONCE: usize = 64;
 
 impl Layer for Sessions {
     const NAME: &str = "sessions";
-    /// An operation without a kind removes expired sessions. Validation lets none through from outside.
+    /// An operation without a kind removes expired sessions, and stores idle times. Validation lets none through from outside.
     type Request = SessionOperation;
     type Response = SessionResult;
 
@@ -53,9 +53,13 @@ impl Layer for Sessions {
         Ok(SessionResult { kind: Some(kind) })
     }
 
-    fn lead(&mut self, term: Term, _: &ReadTxn, _: Duration) -> Result<(), LayerError> {
+    fn succeed(&mut self, previous_term: Option<Term>) {
+        self.idle.succeed(previous_term);
+    }
+
+    fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
         self.begin_term(term);
-        Ok(())
+        self.idle.lead(term, state, now)
     }
 
     fn forget(&mut self) {
@@ -63,13 +67,15 @@ impl Layer for Sessions {
     }
 
     fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<SessionOperation>, LayerError> {
-        if self.next_expiry.is_some_and(|next| Instant::now() < next) || applied.tree_info(TREE)?.is_none() {
+        let must_store = self.idle.is_due(applied, now)?;
+        let is_time = self.next_expiry.is_none_or(|next| Instant::now() >= next);
+        if !(must_store || is_time) || applied.tree_info(TREE)?.is_none() {
             return Ok(Vec::new());
         }
         self.next_expiry = Some(Instant::now() + self.expiry_interval);
         // Keep a session that cannot be read. Its next transaction reports the error.
         self.sweep(|id| applied.get(TREE, &id.key()).map_or(true, |found| found.is_some()));
-        let is_due = !self.listed || self.expired(micros(now)).next().is_some();
+        let is_due = must_store || !self.listed || self.expired(micros(now)).next().is_some();
         Ok(is_due.then(SessionOperation::default).into_iter().collect())
     }
 }
@@ -86,6 +92,11 @@ fn opened(batch: &Batch) -> Result<u64, LayerError> {
 }
 
 impl Sessions {
+    /// Ends the stored idle time of a session, before a transaction of it is looked at. No transaction may be open.
+    pub(crate) fn wake(&mut self, batch: &mut Batch, session: TxnSession) -> Result<(), LayerError> {
+        self.idle.clear_between_txns(batch, SessionId(session.id))
+    }
+
     /// Stores the outcome of the open write transaction. The caller must call [`Self::not_stored`] if this fails or the
     /// transaction is rolled back.
     pub(crate) fn store(
@@ -174,6 +185,7 @@ impl Sessions {
         txn.delete_range(TREE, Bound::Included(all.start()), Bound::Included(all.end()))?;
         txn.delete(TREE, &id.key())?;
         txn.delete(TREE, &id.owner_key())?;
+        self.idle.remove(txn, id)?;
         self.known.remove(&id);
         Ok(())
     }
@@ -186,6 +198,7 @@ impl Sessions {
             return Err(no_such_session(copy.session).into());
         }
         let floor = self.used(copy.session, lowest, micros(txn.now()));
+        self.idle.clear(txn, copy.session)?;
         if sequence < floor {
             return Err(already_answered(sequence, floor).into());
         }
@@ -211,6 +224,7 @@ impl Sessions {
         expired.sort_unstable();
         expired.truncate(EXPIRED_AT_ONCE);
         expired.iter().try_for_each(|id| self.remove(txn, *id))?;
+        self.idle.store_if_due(txn)?;
         self.just_expired = expired.len();
         Ok(())
     }

@@ -72,18 +72,20 @@
 //! # Expiry
 //!
 //! The merger removes a session that has been idle for its time to live, measured by the monotonic clock
-//! (`now_micros`). Use is tracked only in memory, and a new term resets all idle times. A failover can therefore delay
-//! an expiry, but never causes an early one.
+//! (`now_micros`). Use is tracked in memory. A new leader knows only the idle times that `idle` has stored. A failover
+//! can therefore delay an expiry, but never causes an early one.
 //!
 //! | file | role |
 //! | --- | --- |
 //! | `layout` | keys and values of `$sessions` |
 //! | `table` | the leader's cache and remembered answers |
+//! | `idle` | idle times across changes of leader |
 //! | `decide` | whether a copy is executed |
 //! | `change` | storing outcomes; the [layer](crate::layer) for opening, closing, resolving, expiry |
 
 mod change;
 mod decide;
+mod idle;
 pub mod layout;
 mod table;
 

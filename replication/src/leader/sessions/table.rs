@@ -13,6 +13,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::SessionLimits;
+use super::idle::IdleSessions;
 use super::layout::{FIRST_SESSION_KEY, SessionId, SessionRecord, StoredOutcome, TREE};
 use crate::error::TxnError;
 use crate::layer::LayerError;
@@ -96,6 +97,7 @@ pub(crate) struct Sessions {
     /// How often to look for expired sessions, and when to do so next.
     pub(super) expiry_interval: Duration,
     pub(super) next_expiry: Option<Instant>,
+    pub(super) idle: IdleSessions,
     /// The sessions that the open transaction has removed because they expired.
     pub(crate) just_expired: usize,
     /// Outcomes delayed by the fail point `session_result_not_in_batch`.
@@ -244,12 +246,14 @@ impl Sessions {
     pub(super) fn expired(&mut self, now_micros: u64) -> impl Iterator<Item = SessionId> + '_ {
         let began = *self.began_micros.get_or_insert(now_micros);
         let (known, memory, timeline) = (&self.known, &self.memory, self.timeline);
+        let idle = &self.idle;
         known.iter().filter_map(move |(id, known)| {
             let used = memory.get(id).map_or(0, |memory| memory.last_used_micros);
-            let end = used.max(began).saturating_add(known.ttl_millis.saturating_mul(1_000));
+            let left = idle.time_left(*id, Duration::from_millis(known.ttl_millis));
+            let is_over = left.is_zero() || Duration::from_micros(now_micros.saturating_sub(used.max(began))) > left;
             // A session from before a restore is unusable and must not count towards the limit.
             let elsewhere = timeline.is_some_and(|timeline| !id.is_of(timeline));
-            (elsewhere || now_micros > end).then_some(*id)
+            (elsewhere || is_over).then_some(*id)
         })
     }
 }
