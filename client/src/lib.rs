@@ -76,7 +76,7 @@ pub use delete::RangeDelete;
 pub use discovery::ConnectError;
 pub use endpoint::{Endpoint, EndpointError};
 pub use key_range::KeyRange;
-pub use lease::{Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
+pub use lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
 pub use outcome::{Committed, Failure, FailureKind, OpResult, Outcome, ReadError, TxnError};
 pub use retry::Backoff;
 pub use scan::{Entries, Scan};

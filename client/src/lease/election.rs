@@ -69,7 +69,7 @@ impl Election {
         Ok(self.0.contenders(&entries).first().map(|first| {
             let key = value_key(&first.key);
             let value = entries.iter().find(|entry| entry.key == key).map(|entry| entry.value.clone());
-            Leader { key: first.key.clone(), fence: first.version, value: value.unwrap_or_default() }
+            Leader { key: first.key.clone(), fence: first.fence, value: value.unwrap_or_default() }
         }))
     }
 

@@ -36,6 +36,28 @@ pub struct Lock {
     released: bool,
 }
 
+/// A client that holds a lock or waits for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Contender {
+    /// Its [key](Lock::key).
+    pub key: Bytes,
+    /// The id of its [lease](Lock::lease).
+    pub lease_id: u64,
+    /// The [fencing number](Lock::fence) that it has or will get.
+    pub fence: u64,
+    /// What it has told [`Tree::lock_as`] about itself; otherwise empty.
+    pub description: String,
+}
+
+/// What a contender writes when it joins the queue.
+#[derive(Clone, Copy, Default)]
+struct Joining<'a> {
+    description: &'a str,
+    /// The value that it proclaims, in an election.
+    value: Option<&'a [u8]>,
+}
+
 /// The keys of one lock.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
@@ -64,7 +86,37 @@ impl Tree {
         ttl: Duration,
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, TxnError> {
-        Queue::new(self, name).acquire_unless(ttl, None, give_up).await
+        self.lock_as(name, ttl, "", |_| {}, give_up).await
+    }
+
+    /// As [`Tree::lock_unless`], and tells other contenders who this is. Before each wait, `on_wait` gets the contenders
+    /// ahead of this one, the holder first. A wait ends when the last of them leaves.
+    ///
+    /// # Errors
+    /// As [`Tree::lock`].
+    pub async fn lock_as(
+        &self,
+        name: impl AsRef<[u8]>,
+        ttl: Duration,
+        description: &str,
+        on_wait: impl FnMut(&[Contender]),
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Option<Lock>, TxnError> {
+        let joining = Joining { description, value: None };
+        Queue::new(self, name).acquire_unless(ttl, joining, on_wait, give_up).await
+    }
+
+    /// The holder of the lock `name`, followed by those that wait for it. Empty if the lock is free.
+    ///
+    /// # Errors
+    /// If the request is invalid or not permitted, or no node responds within the deadline.
+    pub async fn contenders(&self, name: impl AsRef<[u8]>) -> Result<Vec<Contender>, ReadError> {
+        let queue = Queue::new(self, name);
+        match queue.read().await {
+            Ok((entries, _)) => Ok(queue.contenders(&entries)),
+            Err(ReadError(failure)) if failure.kind() == FailureKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -96,21 +148,36 @@ impl Queue {
     }
 
     /// The contenders among `entries`, the holder first. Keys of a lock `NAME/OTHER` share the prefix, but are longer.
-    pub(super) fn contenders<'a>(&self, entries: &'a [KeyValue]) -> Vec<&'a KeyValue> {
-        let is_id = |id: &[u8]| id.len() == 16 && id.iter().all(u8::is_ascii_hexdigit);
-        let mut contenders: Vec<_> = entries.iter().filter(|entry| is_id(&entry.key[self.prefix.len()..])).collect();
-        contenders.sort_by_key(|entry| entry.version);
+    pub(super) fn contenders(&self, entries: &[KeyValue]) -> Vec<Contender> {
+        let mut contenders: Vec<_> = entries.iter().filter_map(|entry| self.contender(entry)).collect();
+        contenders.sort_by_key(|contender| contender.fence);
         contenders
     }
 
+    fn contender(&self, entry: &KeyValue) -> Option<Contender> {
+        let id = str::from_utf8(&entry.key[self.prefix.len()..]).ok()?;
+        if id.len() != 16 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        Some(Contender {
+            key: entry.key.clone(),
+            lease_id: u64::from_str_radix(id, 16).ok()?,
+            fence: entry.version,
+            description: String::from_utf8_lossy(&entry.value).into_owned(),
+        })
+    }
+
     pub(super) async fn acquire(&self, ttl: Duration, value: Option<&[u8]>) -> Result<Lock, TxnError> {
-        Ok(self.acquire_unless(ttl, value, std::future::pending()).await?.expect("it never gives up"))
+        let joining = Joining { value, ..Joining::default() };
+        let lock = self.acquire_unless(ttl, joining, |_| {}, std::future::pending()).await?;
+        Ok(lock.expect("it never gives up"))
     }
 
     async fn acquire_unless(
         &self,
         ttl: Duration,
-        value: Option<&[u8]>,
+        joining: Joining<'_>,
+        on_wait: impl FnMut(&[Contender]),
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, TxnError> {
         let lease = self.tree.client.lease(ttl).await?;
@@ -120,7 +187,7 @@ impl Queue {
         let waited = tokio::select! {
             biased;
             failure = lock.lease.lost() => return Err(TxnError::NotCommitted(failure)),
-            waited = self.join_and_wait(&lock, value, give_up) => waited,
+            waited = self.join_and_wait(&lock, joining, on_wait, give_up) => waited,
         };
         if let Ok(Some(fence)) = waited {
             lock.fence = fence;
@@ -135,11 +202,13 @@ impl Queue {
     async fn join_and_wait(
         &self,
         lock: &Lock,
-        value: Option<&[u8]>,
+        Joining { description, value }: Joining<'_>,
+        mut on_wait: impl FnMut(&[Contender]),
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<u64>, TxnError> {
         let (tree, key) = (&self.tree.name, &lock.key);
-        let mut join = Txn::new().when(Guard::missing(tree, key)).put_leased(tree, key, "", &lock.lease).idempotent();
+        let mut join =
+            Txn::new().when(Guard::missing(tree, key)).put_leased(tree, key, description, &lock.lease).idempotent();
         if let Some(value) = value {
             join = join.put_leased(tree, value_key(key), value, &lock.lease);
         }
@@ -155,8 +224,11 @@ impl Queue {
                     let contenders = self.contenders(&entries);
                     match contenders.iter().position(|entry| entry.key == *key) {
                         None => return Err(TxnError::NotCommitted(key_gone())),
-                        Some(0) => return Ok(Some(contenders[0].version)),
-                        Some(place) => Some((contenders[place - 1].key.clone(), position)),
+                        Some(0) => return Ok(Some(contenders[0].fence)),
+                        Some(place) => {
+                            on_wait(&contenders[..place]);
+                            Some((contenders[place - 1].key.clone(), position))
+                        }
                     }
                 }
                 Err(ReadError(failure)) if is_permanent(&failure) => return Err(TxnError::NotCommitted(failure)),

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Code;
 
 pub use election::{Election, Leader, Leadership, Observer};
-pub use lock::Lock;
+pub use lock::{Contender, Lock};
 
 use crate::calls::{IfUnknown, rpc};
 use crate::connections::Connection;

@@ -1,0 +1,144 @@
+//! While one program runs under `calamus lock`, no child of an earlier holder runs.
+
+use std::path::PathBuf;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::common::{DONE, Node, Process, run, run_ok, stderr, wait_for};
+
+/// Leaves an orphan in a session of its own, which ignores TERM. It prints its id, and the id of the keeper.
+const DETACH: &str = r#"(setsid sh -c 'trap "" TERM HUP; echo "ids $$ $0"; exec sleep 120' $PPID &)"#;
+
+struct Bed {
+    temp: tempfile::TempDir,
+    node: Node,
+}
+
+/// A `calamus lock` whose command has detached a worker.
+struct Holder {
+    process: Process,
+    worker: u32,
+    keeper: Pid,
+}
+
+impl Bed {
+    fn new() -> Bed {
+        let temp = tempfile::tempdir().unwrap();
+        let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+        Bed { temp, node }
+    }
+
+    fn log(&self, name: &str) -> PathBuf {
+        self.temp.path().join(name)
+    }
+
+    fn arguments<'a>(&'a self, flags: &[&'a str], script: &'a str) -> Vec<&'a str> {
+        [&["lock", "l", "--endpoints", &self.node.address], flags, &["--", "sh", "-c", script]].concat()
+    }
+
+    fn holder(&self, flags: &[&str], then: &str) -> Holder {
+        let script = format!("{DETACH}; {then}");
+        let mut process = Process::start(&self.arguments(flags, &script), &self.log("holder.log"));
+        let (worker, keeper) = process.line("process ids", |line| {
+            let (worker, keeper) = line.strip_prefix("ids ")?.split_once(' ')?;
+            Some((worker.parse().ok()?, Pid::from_raw(keeper.parse().ok()?)?))
+        });
+        Holder { process, worker, keeper }
+    }
+
+    /// Joins the queue with a command that fails if the worker of `holder` exists.
+    fn successor(&self, holder: &Holder) -> Process {
+        let script = format!("! kill -0 {}", holder.worker);
+        let log = self.log(&format!("after-{}.log", holder.worker));
+        let successor = Process::start(&self.arguments(&[], &script), &log);
+        let keys = || run_ok(&["count", "locks", "--endpoints", &self.node.address]);
+        wait_for("a queue", || (keys() == "2\n").then_some(()));
+        successor
+    }
+}
+
+#[test]
+fn the_lock_is_held_until_what_the_command_leaves_behind_is_gone() {
+    let bed = Bed::new();
+    let mut holder = bed.holder(&["--ttl", "600", "--kill-after", "0.5"], "exec sleep 120");
+    let mut successor = bed.successor(&holder);
+    assert_eq!(holder.process.end(Signal::TERM).code(), Some(143));
+    assert_eq!(successor.wait().code(), DONE);
+    assert!(holder.process.read_log().contains(&format!("[{}]", holder.worker)));
+}
+
+#[test]
+fn a_child_gets_one_term_and_the_time_to_finish() {
+    let bed = Bed::new();
+    let go = bed.log("go");
+    let worker = format!(
+        r#"trap "echo term" TERM; echo ready; until [ -e {} ]; do sleep 0.05; done; echo finished"#,
+        go.display()
+    );
+    let script = format!("sh -c '{worker}'; true");
+    let arguments = bed.arguments(&["--ttl", "600", "--kill-after", "600"], &script);
+    let mut holder = Process::start(&arguments, &bed.log("holder.log"));
+    let next_line = |holder: &mut Process| holder.line("any text", |line| Some(line.to_owned()));
+    assert_eq!(next_line(&mut holder), "ready");
+    holder.signal(Signal::TERM);
+    assert_eq!(next_line(&mut holder), "term");
+    holder.wait_for_log("the lock is held until they are gone");
+    assert_eq!(run(&bed.arguments(&["--wait", "0"], "true")).status.code(), Some(4));
+    std::fs::write(go, "").unwrap();
+    assert_eq!(next_line(&mut holder), "finished");
+    assert_eq!(holder.wait().code(), Some(143));
+}
+
+#[test]
+fn children_end_if_the_holder_is_killed_or_stopped() {
+    let bed = Bed::new();
+    for signal in [Signal::KILL, Signal::STOP] {
+        let mut holder = bed.holder(&["--ttl", "5"], "exec sleep 120");
+        let mut successor = bed.successor(&holder);
+        holder.process.signal(signal);
+        assert_eq!(successor.wait().code(), DONE, "after {signal:?}");
+        if signal == Signal::STOP {
+            assert_eq!(holder.process.end(Signal::CONT).code(), Some(3));
+        }
+    }
+}
+
+#[test]
+fn children_end_if_the_keeper_is_killed() {
+    let bed = Bed::new();
+    let mut holder = bed.holder(&["--ttl", "600"], "exec sleep 120");
+    let mut successor = bed.successor(&holder);
+    kill_process(holder.keeper, Signal::KILL).unwrap();
+    assert_eq!(successor.wait().code(), DONE);
+    assert_eq!(holder.process.wait().code(), Some(3));
+}
+
+#[test]
+fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
+    let bed = Bed::new();
+    let mut holder = bed.holder(&["--ttl", "5"], r#"echo "$CALAMUS_LOCK_KEY" >&2; exec sleep 120"#);
+    let mut successor = bed.successor(&holder);
+    let key = wait_for("the key", || holder.process.read_log().lines().next().map(str::to_owned));
+    successor.wait_for_log("waiting for the lock");
+    holder.process.signal(Signal::STOP);
+    run_ok(&["del", "locks", &key, "--endpoints", &bed.node.address]);
+    assert_eq!(successor.wait().code(), DONE);
+    assert_eq!(holder.process.end(Signal::CONT).code(), Some(3));
+}
+
+#[test]
+fn a_waiter_is_told_who_holds_the_lock() {
+    let bed = Bed::new();
+    let mut holder = bed.holder(&["--ttl", "600", "--kill-after", "0"], "exec sleep 120");
+    let who = format!("held by process {} on ", holder.process.id());
+    let mut waiter = bed.successor(&holder);
+    waiter.wait_for_log(&who);
+    for wait in ["0", "0.2"] {
+        let said = stderr(&run(&bed.arguments(&["--wait", wait], "true")));
+        let (_, last_words) = said.split_once("was not taken").unwrap();
+        assert!(last_words.contains(&who) && last_words.contains("1 more"), "{said}");
+    }
+    assert_eq!(waiter.end(Signal::INT).code(), Some(130));
+    assert_eq!(waiter.read_log().matches(&who).count(), 2);
+    holder.process.end(Signal::TERM);
+}
