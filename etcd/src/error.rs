@@ -65,7 +65,7 @@ refusals! {
         NOT_LEADER = "not leader",
         BAD_TRANSFEREE = "bad leader transferee",
         LEASE_CHANGED = "the keys of the lease have changed",
-        IN_USE = "the cluster already has keys, leases or history of etcd; import into a new cluster",
+        IN_USE = "the cluster already has keys or leases of etcd; import into a new cluster, or first remove them with `etcdctl del --prefix ''` and `etcdctl lease revoke`",
         OTHER_IMPORT = "this import is not running: another one has begun, or it has finished",
     }
     Unavailable {

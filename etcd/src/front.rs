@@ -194,7 +194,10 @@ impl Etcd {
                         return Ok(snapshot);
                     }
                     drop(snapshot);
-                    Box::pin(self.send(&Command::Continue(()).into())).await?;
+                    // A leader of an older version stays at revision 1 if the backup had no state.
+                    if Box::pin(self.send(&Command::Continue(()).into())).await?.revision == 1 {
+                        return self.applied();
+                    }
                 }
                 Err(error) => pause_or_fail(error, &mut deadline).await?,
             }

@@ -3,13 +3,14 @@
 //! A compaction only stores its revision, and reads below that are refused from then on. The leader then *sweeps* the
 //! log, a part at a time. It needs to remember nothing, because the rest is at the beginning of the log.
 
-use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
 use std::str::FromStr;
 use std::time::Duration;
 
-use calamus_replication::layer::LayerError;
+use calamus_engine::ReadTxn;
+use calamus_replication::layer::{LayerError, LedTime};
 
+use super::ages::Ages;
 use super::writer::Writer;
 use crate::error::Refusal;
 use crate::store::layout::mark;
@@ -24,7 +25,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How much history the leader keeps when it compacts by itself. It keeps up to a tenth more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// The revisions of this time. A new leader first waits for as long.
+    /// The revisions of this time. Time without a leader is not counted.
     Age(Duration),
     /// This many revisions.
     Revisions(u32),
@@ -47,36 +48,72 @@ impl FromStr for Retention {
     }
 }
 
-/// Decides about automatic compactions.
+/// Decides about automatic compactions. Each `reading` is the node's monotonic clock.
 pub(super) struct Compactor {
     retention: Option<Retention>,
-    /// Past revisions with their times, oldest first.
-    samples: VecDeque<(Duration, i64)>,
+    led_time: LedTime,
+    /// When a retention by revisions is checked next.
+    next_check: Duration,
 }
 
 impl Compactor {
     pub fn new(retention: Option<Retention>) -> Self {
-        Compactor { retention, samples: VecDeque::new() }
+        Compactor { retention, led_time: LedTime::default(), next_check: Duration::ZERO }
+    }
+
+    pub fn lead(&mut self, applied: &ReadTxn, reading: Duration) -> Result<(), LayerError> {
+        if let Some(Retention::Age(_)) = self.retention {
+            self.led_time = LedTime::resume(Ages::read(applied)?.led_time(), reading);
+        }
+        Ok(())
     }
 
     /// The revision to compact at, if it is time.
-    pub fn due(&mut self, state: &State, now: Duration) -> Option<i64> {
-        let (age, kept, slack) = match self.retention? {
-            Retention::Age(age) => (age, 0, 0),
-            Retention::Revisions(count) => (Duration::ZERO, i64::from(count), i64::from(count / 10)),
-        };
-        if self.samples.back().is_none_or(|(at, _)| now >= *at + PAUSE.max(age / 20)) {
-            self.samples.push_back((now, state.revision));
-        } else if age.is_zero() {
+    pub fn due(&mut self, applied: &ReadTxn, state: &State, reading: Duration) -> Result<Option<i64>, LayerError> {
+        match self.retention {
+            None => Ok(None),
+            Some(Retention::Revisions(count)) => Ok(self.due_by_count(state, count, reading)),
+            Some(Retention::Age(age)) => {
+                let now = self.led_time.now(reading);
+                let revision = Ages::read(applied)?.newest_beyond(age, now);
+                Ok(revision.filter(|revision| *revision > first_revision(state)))
+            }
+        }
+    }
+
+    fn due_by_count(&mut self, state: &State, count: u32, reading: Duration) -> Option<i64> {
+        if reading < self.next_check {
             return None;
         }
-        // The newest sample that is old enough stays, in case this compaction is lost.
-        while self.samples.get(1).is_some_and(|(at, _)| now - *at >= age) {
-            self.samples.pop_front();
-        }
-        let (_, revision) = self.samples.front().filter(|(at, _)| now - *at >= age)?;
-        Some(revision - kept).filter(|revision| *revision > state.oldest().max(1) + slack)
+        self.next_check = reading + PAUSE;
+        let revision = state.revision - i64::from(count);
+        let slack = i64::from(count / 10);
+        (revision > first_revision(state) + slack).then_some(revision)
     }
+
+    /// Whether [`Self::store_ages`] should run. A store without history needs no writes.
+    pub fn must_store_ages(&mut self, applied: &ReadTxn, state: &State, reading: Duration) -> Result<bool, LayerError> {
+        let Some(Retention::Age(age)) = self.retention else { return Ok(false) };
+        if state.revision <= first_revision(state) {
+            return Ok(false);
+        }
+        let ages = Ages::read(applied)?;
+        let lacks_sample = ages.lacks_sample(state, age, self.led_time.now(reading));
+        Ok(lacks_sample || self.led_time.is_worth_storing(reading, ages.led_time(), LedTime::SHORTEST_STEP))
+    }
+
+    pub fn store_ages(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
+        let Some(Retention::Age(age)) = self.retention else { return Ok(()) };
+        let mut ages = Ages::read(&**writer.txn)?;
+        ages.advance(writer.state, age, self.led_time.now(writer.txn.now()));
+        writer.txn.frees_space();
+        ages.store(writer.txn)
+    }
+}
+
+/// The oldest revision that may be read.
+fn first_revision(state: &State) -> i64 {
+    state.oldest().max(1)
 }
 
 pub(super) fn compact(writer: &mut Writer<'_, '_>, revision: i64) -> Result<(), LayerError> {
@@ -115,21 +152,19 @@ pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
 mod tests {
     use super::*;
 
-    /// The compactions in a minute with ten revisions a second, as seconds and revisions.
-    fn compactions(retention: &str) -> Vec<(u64, i64)> {
-        let (mut compactor, mut state) = (Compactor::new(Some(retention.parse().unwrap())), State::default());
-        let step = |tenth: u64| {
-            state.revision += 1;
-            state.compacted = Some(compactor.due(&state, Duration::from_millis(100 * tenth))?);
-            Some((tenth / 10, state.oldest()))
-        };
-        (0..600).filter_map(step).collect()
-    }
-
     #[test]
-    fn history_is_kept_for_its_age_or_its_number() {
-        assert_eq!(compactions("40s")[..3], [(42, 21), (44, 41), (46, 61)]);
-        assert_eq!(compactions("500 revisions"), [(56, 61)]);
+    fn history_is_kept_for_its_number_of_revisions() {
+        let mut compactor = Compactor::new(None);
+        let mut state = State::default();
+        let mut compactions = Vec::new();
+        for tenth in 0..600 {
+            state.revision += 1;
+            if let Some(revision) = compactor.due_by_count(&state, 500, Duration::from_millis(100 * tenth)) {
+                state.compacted = Some(revision);
+                compactions.push((tenth / 10, revision));
+            }
+        }
+        assert_eq!(compactions, [(56, 61)]);
     }
 
     #[test]

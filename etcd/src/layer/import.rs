@@ -1,44 +1,23 @@
-//! The steps of an import, and the jump after a restore.
+//! The steps of an import.
 //!
-//! Clients may have seen later revisions than a snapshot or a backup holds. They would wait for revisions that never
-//! come, or take new changes for old ones. So the revision jumps far ahead, and all before counts as compacted. Every
-//! watcher then learns that it must read again.
+//! The cluster must have no keys and no leases, but it may have had some. Their history is dropped, and the import ends
+//! above their revisions.
 
 use calamus_proto::etcd::importpb::import_step::Step;
 use calamus_proto::etcd::importpb::{Finish, ImportStep, Version};
-use calamus_replication::layer::{LayerError, LeaseClock};
+use calamus_replication::layer::LayerError;
 
-use super::leases;
+use super::jump::{jump, measure_distance};
+use super::leases::{self, Clocks};
 use super::writer::Writer;
 use crate::error::Refusal;
 use crate::store::layout::key_fits;
 use crate::store::{Change, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, State, Trees};
 
-/// The least jump, as etcd recommends it for its own restores.
-const JUMP: i64 = 1_000_000_000;
 /// Leaves room for any number of jumps.
 const MAX_REVISION: i64 = 1 << 62;
 
-/// Jumps at least to the time in tenths of a millisecond, so that a second restore of one backup also passes the first.
-/// That has 14 digits, the most that Lua's clients print exactly.
-fn jump(writer: &mut Writer<'_, '_>) {
-    let revision = (writer.state.revision + JUMP).max((writer.txn.wall_micros() / 100).cast_signed());
-    (writer.state.revision, writer.state.compacted) = (revision, Some(revision));
-}
-
-/// A delete that the backup holds in part is completed first.
-pub(super) fn jump_after_restore(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
-    writer.txn.frees_space();
-    if writer.state.deferred.is_empty() {
-        jump(writer);
-        writer.state.timeline = writer.txn.timeline().0;
-        writer.state.urls.clear();
-        writer.state.store(writer.txn)?;
-    }
-    Ok(())
-}
-
-pub(super) fn run(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, step: ImportStep) -> Result<(), LayerError> {
+pub(super) fn run(writer: &mut Writer<'_, '_>, clock: &mut Clocks, step: ImportStep) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
     let is_running = writer.state.importing == Some(step.id);
     match step.step.ok_or_else(|| LayerError::refused("the step of the import is empty"))? {
@@ -57,15 +36,23 @@ pub(super) fn run(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, step: Imp
 }
 
 fn begin(writer: &mut Writer<'_, '_>, id: u64) -> Result<(), LayerError> {
-    let has_leases = writer.txn.tree_info(LEASES)?.is_some_and(|tree| tree.entries > 0);
-    if writer.state.importing.is_none() && (writer.state.revision > 1 || has_leases) {
-        return Err(Refusal::IN_USE.into());
+    let mut handed_out = writer.state.handed_out;
+    if writer.state.importing.is_none() {
+        for tree in [KEYS, LEASES] {
+            if writer.txn.tree_info(tree)?.is_some_and(|tree| tree.entries > 0) {
+                return Err(Refusal::IN_USE.into());
+            }
+        }
+        // Revision 1 is the empty store, in every cluster.
+        handed_out = if writer.state.revision > 1 { writer.state.revision } else { 0 };
     }
     for tree in [KEYS, LOG, MARKS, LEASES, LEASED] {
         writer.txn.drop_tree(tree)?;
     }
-    let State { format, timeline, urls, .. } = std::mem::take(writer.state);
-    *writer.state = State { format, timeline, urls, revision: 1, importing: Some(id), ..State::default() };
+    let State { format, timeline, urls, ahead_of_clock, .. } = std::mem::take(writer.state);
+    let importing = Some(id);
+    *writer.state =
+        State { format, timeline, urls, ahead_of_clock, handed_out, revision: 1, importing, ..State::default() };
     writer.state.store(writer.txn)
 }
 
@@ -92,15 +79,28 @@ fn replay(writer: &mut Writer<'_, '_>, Version { sub, deleted, kv }: Version) ->
     writer.record(&Change { at, key: pair.key, new: (!deleted).then_some(new), previous })
 }
 
-fn finish(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, last: Finish) -> Result<(), LayerError> {
-    writer.state.revision = writer.state.revision.max(last.revision.min(MAX_REVISION));
-    writer.state.compacted = Some(last.compacted.min(writer.state.revision)).filter(|compacted| *compacted > 0);
-    if !last.keep_revision {
-        jump(writer);
+fn finish(writer: &mut Writer<'_, '_>, clock: &mut Clocks, last: Finish) -> Result<(), LayerError> {
+    let timeline = writer.txn.timeline().0;
+    let wall_micros = writer.txn.wall_micros();
+    let state = &mut *writer.state;
+    let handed_out = std::mem::take(&mut state.handed_out);
+    state.revision = state.revision.max(last.revision.min(MAX_REVISION));
+    let mut compacted = last.compacted.min(state.revision);
+    if handed_out > 0 {
+        // Those revisions must not be read with another meaning.
+        compacted = compacted.max(handed_out + 1);
     }
+    state.compacted = Some(compacted).filter(|compacted| *compacted > 0);
+    // A backup of an unfinished import knows nothing of what the cluster served after that import.
+    let was_restored = state.timeline != timeline;
+    if !last.keep_revision || was_restored || state.revision <= handed_out {
+        state.revision = state.revision.max(handed_out);
+        jump(state, wall_micros);
+    }
+    measure_distance(state, wall_micros);
+    state.timeline = timeline;
+    state.imported = state.importing.take();
     // No client could renew them so far.
-    clock.restart(writer.txn.now(), []);
-    writer.state.timeline = writer.txn.timeline().0;
-    writer.state.imported = writer.state.importing.take();
+    clock.restart_all(writer.txn)?;
     writer.state.store(writer.txn)
 }

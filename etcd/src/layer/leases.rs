@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
 use calamus_proto::etcd::etcdserverpb::{
     AlarmType, LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use calamus_replication::layer::{LayerError, LeaseClock};
+use calamus_replication::layer::{IdleTimes, LayerError, LayerTxn, LeaseClock};
 
 use super::Revoke;
 use super::writer::Writer;
 use crate::error::Refusal;
-use crate::store::LEASES;
+use crate::store::{Budget, IDLE, LEASES, View};
 
 /// In seconds, as etcd has them by default.
 const LEAST_TTL: i64 = 2;
@@ -18,13 +20,42 @@ const MOST_TTL: i64 = 9_000_000_000;
 
 type Lease = LeaseTimeToLiveResponse;
 
+/// The times of all leases.
+pub(super) struct Clocks {
+    /// Under this leader.
+    pub living: LeaseClock,
+    /// Across leaders.
+    pub idle: IdleTimes,
+}
+
+impl Clocks {
+    pub fn new() -> Self {
+        Clocks { living: LeaseClock::default(), idle: IdleTimes::new(IDLE) }
+    }
+
+    pub fn lead(&mut self, term: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+        let leases = View::new(applied, 0, &[], &Budget::unlimited()).leases()?;
+        let ids: Vec<u64> = leases.into_iter().map(|(id, _)| id.cast_unsigned()).collect();
+        let idle_times = self.idle.lead(term, applied, now, &ids)?;
+        self.living.restart(now, ids);
+        self.living.inherit(idle_times);
+        Ok(())
+    }
+
+    /// Gives every lease its full time again.
+    pub fn restart_all(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+        self.living.restart(txn.now(), []);
+        self.idle.clear_all(txn)
+    }
+}
+
 pub(super) fn duration(seconds: i64) -> Duration {
     Duration::from_secs(seconds.unsigned_abs())
 }
 
 pub(super) fn grant(
     writer: &mut Writer<'_, '_>,
-    clock: &mut LeaseClock,
+    clock: &mut Clocks,
     LeaseGrantRequest { ttl, mut id }: LeaseGrantRequest,
 ) -> Result<Lease, LayerError> {
     if ttl > MOST_TTL {
@@ -47,16 +78,16 @@ pub(super) fn grant(
 }
 
 /// Writes a lease and starts its time. Returns its time to live.
-pub(super) fn store(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, id: i64, ttl: i64) -> Result<i64, LayerError> {
+pub(super) fn store(writer: &mut Writer<'_, '_>, clock: &mut Clocks, id: i64, ttl: i64) -> Result<i64, LayerError> {
     let ttl = ttl.clamp(LEAST_TTL, MOST_TTL);
     writer.txn.put(LEASES, &id.to_be_bytes(), &ttl.to_be_bytes())?;
-    clock.grant(writer.txn.now(), id.cast_unsigned(), writer.txn.id());
+    clock.living.grant(writer.txn.now(), id.cast_unsigned(), writer.txn.id());
     Ok(ttl)
 }
 
 pub(super) fn revoke(
     writer: &mut Writer<'_, '_>,
-    clock: &mut LeaseClock,
+    clock: &mut Clocks,
     Revoke { id, keys }: Revoke,
 ) -> Result<(), LayerError> {
     if let Some(checked) = keys
@@ -68,15 +99,16 @@ pub(super) fn revoke(
         return Err(Refusal::LEASE_NOT_FOUND.into());
     }
     writer.txn.frees_space();
-    clock.end(id.cast_unsigned(), writer.txn.id());
+    clock.living.end(id.cast_unsigned(), writer.txn.id());
+    clock.idle.clear(writer.txn, id.cast_unsigned())?;
     writer.delete_leased(id)
 }
 
-pub(super) fn expire(writer: &mut Writer<'_, '_>, clock: &mut LeaseClock, id: i64) -> Result<(), LayerError> {
+pub(super) fn expire(writer: &mut Writer<'_, '_>, clock: &mut Clocks, id: i64) -> Result<(), LayerError> {
     // Otherwise it is due again later.
     let ttl =
         writer.view().lease(id)?.filter(|_| writer.state.deferred.is_empty() && writer.state.check_usable().is_ok());
-    if ttl.is_some_and(|ttl| clock.has_expired(writer.txn.now(), id.cast_unsigned(), duration(ttl))) {
+    if ttl.is_some_and(|ttl| clock.living.has_expired(writer.txn.now(), id.cast_unsigned(), duration(ttl))) {
         revoke(writer, clock, Revoke { id, keys: None })?;
     }
     Ok(())
@@ -93,15 +125,16 @@ fn ttl_of(writer: &Writer<'_, '_>, id: i64) -> Result<Option<i64>, LayerError> {
     writer.view().lease(id)
 }
 
-pub(super) fn renew(writer: &Writer<'_, '_>, clock: &mut LeaseClock, id: i64) -> Result<Option<Lease>, LayerError> {
+pub(super) fn renew(writer: &mut Writer<'_, '_>, clock: &mut Clocks, id: i64) -> Result<Option<Lease>, LayerError> {
     let Some(ttl) = ttl_of(writer, id)? else { return Ok(None) };
-    clock.renew(writer.txn.now(), id.cast_unsigned());
+    clock.living.renew(writer.txn.now(), id.cast_unsigned());
+    clock.idle.clear(writer.txn, id.cast_unsigned())?;
     Ok(Some(Lease { id, ttl, granted_ttl: ttl, ..Lease::default() }))
 }
 
 pub(super) fn describe(
     writer: &Writer<'_, '_>,
-    clock: &mut LeaseClock,
+    clock: &mut Clocks,
     LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
 ) -> Result<Option<Lease>, LayerError> {
     let Some(granted_ttl) = ttl_of(writer, id)? else { return Ok(None) };
@@ -109,13 +142,14 @@ pub(super) fn describe(
         return Err(Refusal::DELETING.into());
     }
     let keys = writer.view().leased_keys(id, if keys { usize::MAX } else { 0 })?;
-    let ttl = clock.remaining(writer.txn.now(), id.cast_unsigned(), duration(granted_ttl)).as_secs().cast_signed();
+    let ttl =
+        clock.living.remaining(writer.txn.now(), id.cast_unsigned(), duration(granted_ttl)).as_secs().cast_signed();
     Ok(Some(Lease { header: None, id, ttl, granted_ttl, keys }))
 }
 
 /// All leases, the one that expires first at the front.
-pub(super) fn list(writer: &Writer<'_, '_>, clock: &mut LeaseClock) -> Result<Vec<i64>, LayerError> {
+pub(super) fn list(writer: &Writer<'_, '_>, clock: &mut Clocks) -> Result<Vec<i64>, LayerError> {
     let mut all = writer.view().leases()?;
-    all.sort_by_cached_key(|(id, ttl)| clock.remaining(writer.txn.now(), id.cast_unsigned(), duration(*ttl)));
+    all.sort_by_cached_key(|(id, ttl)| clock.living.remaining(writer.txn.now(), id.cast_unsigned(), duration(*ttl)));
     Ok(all.into_iter().map(|(id, _)| id).collect())
 }

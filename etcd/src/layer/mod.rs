@@ -19,10 +19,14 @@
 //! | `txn` | `Txn`, and the single operations |
 //! | `leases` | grants, renewals, expiry |
 //! | `compaction` | when history is given up, and its removal |
-//! | `import` | the steps of an import, and the jump after a restore |
+//! | `ages` | how old the revisions are |
+//! | `import` | the steps of an import |
+//! | `jump` | where the revision continues after a restore or an import |
 
+mod ages;
 mod compaction;
 mod import;
+mod jump;
 mod leases;
 mod request;
 mod txn;
@@ -37,10 +41,11 @@ use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use calamus_replication::layer::{Layer, LayerError, LayerTxn, LeaseClock};
+use calamus_replication::layer::{Layer, LayerError, LayerTxn};
 
 use self::compaction::Compactor;
 pub use self::compaction::Retention;
+use self::leases::Clocks;
 pub(crate) use self::request::{Command, Revoke};
 pub use self::request::{Reply, Request};
 use self::writer::Writer;
@@ -56,16 +61,31 @@ const MAX_ALARMS: usize = 64;
 pub struct EtcdLayer {
     /// The staged state.
     cached: Option<State>,
-    clock: LeaseClock,
+    clock: Clocks,
     compactor: Compactor,
+    upkeep: Upkeep,
     policy: (&'static str, &'static [u8]),
+}
+
+/// What the next [`Command::Sweep`] has to do.
+#[derive(Default, PartialEq)]
+struct Upkeep {
+    stores_idle_times: bool,
+    stores_ages: bool,
+    removes_history: bool,
 }
 
 impl EtcdLayer {
     /// `policy` is the tree and key under which the host stores its users; see [`Visitor::check`](crate::Visitor::check).
     #[must_use]
     pub fn new(retention: Option<Retention>, policy: (&'static str, &'static [u8])) -> Self {
-        Self { cached: None, clock: LeaseClock::default(), compactor: Compactor::new(retention), policy }
+        Self {
+            cached: None,
+            clock: Clocks::new(),
+            compactor: Compactor::new(retention),
+            upkeep: Upkeep::default(),
+            policy,
+        }
     }
 
     fn dispatch(&mut self, writer: &mut Writer<'_, '_>, command: Command) -> Result<Reply, LayerError> {
@@ -87,7 +107,7 @@ impl EtcdLayer {
             Command::Describe(asked) => reply.lease = leases::describe(writer, &mut self.clock, asked)?,
             Command::ListLeases(()) => reply.leases = leases::list(writer, &mut self.clock)?,
             Command::Continue(()) => writer.continue_deletes()?,
-            Command::Sweep(()) => compaction::sweep(writer)?,
+            Command::Sweep(()) => self.keep_up(writer)?,
             Command::Import(step) => import::run(writer, &mut self.clock, step)?,
             Command::Alarm(request) => reply.alarms = alarm(writer, request)?,
             Command::Publish(mut member) => {
@@ -99,6 +119,23 @@ impl EtcdLayer {
             }
         }
         Ok(reply)
+    }
+
+    fn keep_up(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
+        // An import may have begun since this was due.
+        if writer.state.importing.is_some() {
+            return Ok(());
+        }
+        if self.upkeep.removes_history {
+            compaction::sweep(writer)?;
+        }
+        if self.upkeep.stores_idle_times {
+            self.clock.idle.store(writer.txn)?;
+        }
+        if self.upkeep.stores_ages {
+            self.compactor.store_ages(writer)?;
+        }
+        Ok(())
     }
 }
 
@@ -119,10 +156,11 @@ impl Layer for EtcdLayer {
         let mut writer =
             Writer::new(txn, &mut state, if matches!(command, Command::Write(_)) { READ_BYTES } else { usize::MAX });
         if writer.state.must_jump(writer.txn.timeline().0) {
-            if !matches!(command, Command::Continue(())) {
+            // A store without a state has no chores, so its first request makes it jump.
+            if writer.state.format != 0 && !matches!(command, Command::Continue(())) {
                 return Err(Refusal::DELETING.into());
             }
-            import::jump_after_restore(&mut writer)?;
+            jump::after_restore(&mut writer)?;
         }
         let reply = self.dispatch(&mut writer, command)?;
         let is_deferred = writer.finish()?;
@@ -139,10 +177,13 @@ impl Layer for EtcdLayer {
         }
     }
 
-    fn lead(&mut self, _: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
-        let leases = View::new(applied, 0, &[], &Budget::unlimited()).leases()?;
-        self.clock.restart(now, leases.into_iter().map(|(id, _)| id.cast_unsigned()));
-        Ok(())
+    fn succeed(&mut self, previous_term: Option<Term>) {
+        self.clock.idle.succeed(previous_term);
+    }
+
+    fn lead(&mut self, term: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+        self.clock.lead(term, applied, now)?;
+        self.compactor.lead(applied, now)
     }
 
     fn forget(&mut self) {
@@ -154,15 +195,24 @@ impl Layer for EtcdLayer {
         let (view, must_jump) =
             (View::new(applied, 0, &[], &budget), state.must_jump(applied.view().superblock.timeline.0));
         let mut chores = Vec::new();
+        if state.format == 0 {
+            return Ok(Vec::new());
+        }
         if must_jump || !state.deferred.is_empty() {
             chores.push(Command::Continue(()));
         }
-        if !must_jump && state.format != 0 && state.check_usable().is_ok() {
+        if !must_jump && state.check_usable().is_ok() {
             let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
-            let due = if chores.is_empty() { self.clock.due(now, applied.txn_id(), ttl_of)? } else { Vec::new() };
+            let due =
+                if chores.is_empty() { self.clock.living.due(now, applied.txn_id(), ttl_of)? } else { Vec::new() };
             chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
-            chores.extend(self.compactor.due(&state, now).map(Command::Compact));
-            if view.first_change()?.is_some_and(|first| first.revision < state.oldest()) {
+            chores.extend(self.compactor.due(applied, &state, now)?.map(Command::Compact));
+            self.upkeep = Upkeep {
+                stores_idle_times: self.clock.idle.is_due(applied, now)?,
+                stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
+                removes_history: view.first_change()?.is_some_and(|first| first.revision < state.oldest()),
+            };
+            if self.upkeep != Upkeep::default() {
                 chores.push(Command::Sweep(()));
             }
         }

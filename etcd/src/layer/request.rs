@@ -39,6 +39,7 @@ pub(crate) enum Command {
     /// The next part of a deferred delete, or the jump after a restore.
     #[prost(message, tag = "9")]
     Continue(()),
+    /// The leader's own upkeep: it stores the times that it has counted, and removes compacted history.
     #[prost(message, tag = "10")]
     Sweep(()),
     #[prost(message, tag = "11")]

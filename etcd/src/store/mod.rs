@@ -7,7 +7,9 @@
 //! | `$etcd.marks` | the escaped key, and a position | nothing: each delete, and each 32nd version |
 //! | `$etcd.leases` | a lease id | its time to live, in seconds |
 //! | `$etcd.leased` | a lease id, and a key | nothing |
+//! | `$etcd.idle` | a lease id | since when it is idle; see [`IdleTimes`](calamus_replication::layer::IdleTimes) |
 //! | `$etcd.state` | `state` | the [`State`] |
+//! | `$etcd.state` | `ages` | how old the revisions are, for a retention by age |
 //!
 //! - **A put** changes one entry of `$etcd` and appends to the log.
 //! - **A watch** reads the log. Each change holds all that an event needs.
@@ -38,4 +40,5 @@ pub(crate) const LOG: &str = "$etcd.log";
 pub(crate) const MARKS: &str = "$etcd.marks";
 pub(crate) const LEASES: &str = "$etcd.leases";
 pub(crate) const LEASED: &str = "$etcd.leased";
+pub(crate) const IDLE: &str = "$etcd.idle";
 pub(crate) const STATE: &str = "$etcd.state";

@@ -13,6 +13,8 @@ use crate::span::Span;
 
 const KEY: &[u8] = b"state";
 const FORMAT: u32 = 1;
+/// The timeline of a database that was never restored.
+const FIRST_TIMELINE: u64 = 1;
 
 /// What is true of the whole store. An ordinary write does not store it, because the log has the revision.
 #[derive(Clone, PartialEq, Message)]
@@ -44,6 +46,12 @@ pub(crate) struct State {
     /// The id of the import that has finished, so that its last step can be sent again.
     #[prost(fixed64, optional, tag = "9")]
     pub imported: Option<u64>,
+    /// By how many revisions an import has put the store ahead of the clock.
+    #[prost(int64, tag = "10")]
+    pub ahead_of_clock: i64,
+    /// During an import: the newest revision that the cluster has handed out before it, or 0.
+    #[prost(int64, tag = "11")]
+    pub handed_out: i64,
 }
 
 /// A delete that is too large for one transaction of Calamus.
@@ -98,7 +106,9 @@ impl State {
 
     /// Whether the database was restored from a backup, and the revision has not jumped yet.
     pub fn must_jump(&self, timeline: u64) -> bool {
-        self.format != 0 && self.timeline != timeline && self.importing.is_none()
+        // A backup from before the first write has no state, but clients may have seen revisions after it.
+        let stored_on = if self.format == 0 { FIRST_TIMELINE } else { self.timeline };
+        stored_on != timeline && self.importing.is_none()
     }
 
     /// The oldest revision that may be read; -1 before the first compaction, as etcd reports it.

@@ -186,7 +186,7 @@ async fn import(args: &ImportArgs) -> Result<Report, Failure> {
 
     let (what, mut document) = snapshot.describe();
     let Contents { revision: old, accounts, .. } = &snapshot.contents;
-    let history = if args.keep_revision {
+    let history = if args.keep_revision && revision == (*old).max(1) {
         format!("The revision is {revision}, as in the snapshot: watchers can resume.")
     } else {
         format!("The revision has jumped from {old} to {revision}, and older ones are compacted: clients read again.")
