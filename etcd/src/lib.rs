@@ -37,6 +37,7 @@ pub use error::{Refusal, status_of};
 pub use front::{Etcd, Options};
 pub use host::{Host, MemberChange, Permit, Rights, Visitor};
 pub use layer::{EtcdLayer, Reply, Request, Retention};
+pub use services::status_of_shortage;
 pub use span::Span;
 pub use store::KEYS;
 pub use store::layout::key_fits;

@@ -157,7 +157,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
     let routes = etcd::add_services(routes, &monitor, wishes, config, etcd_socket.as_ref());
     probes.get_or_init(|| monitor.clone());
-    let (stop, limits) = (watch::Sender::new(()), Limits::new(config.security.limits));
+    let (stop, limits) = (watch::Sender::new(()), Limits::new(config, &monitor));
     let ports = [(listening.socket, Port::Own)].into_iter().chain(etcd_socket.map(|socket| (socket, Port::Etcd)));
     let start = |port| start_server(port, (&connections, &limits), &monitor, routes.clone(), config, stop.subscribe());
     let servers = ports.map(start).collect::<Result<Vec<_>, _>>()?;

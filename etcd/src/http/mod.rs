@@ -90,6 +90,7 @@ impl Http {
         match whole.map_err(|_| Status::deadline_exceeded("the request's body has not ended within 30 s"))? {
             Ok(whole) => Ok(whole.to_bytes()),
             Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(crate::Refusal::TOO_LARGE.into()),
+            Err(error) if error.is::<Status>() => Err(Status::from_error(error)),
             Err(error) => Err(Status::invalid_argument(format!("the request's body cannot be read: {error}"))),
         }
     }

@@ -126,7 +126,8 @@ impl Maintenance for Etcd {
     type SnapshotStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
-        moving::snapshot(self, self.open(request).await?.0).await.map(Response::new)
+        let account = calamus_memory::Account::of(&request);
+        moving::snapshot(self, self.open(request).await?.0, &account).await.map(Response::new)
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {

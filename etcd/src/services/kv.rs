@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use calamus_memory::Account;
 use calamus_proto::etcd::etcdserverpb::kv_server::Kv;
 use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
@@ -14,16 +16,17 @@ use calamus_proto::etcd::etcdserverpb::{
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Answer;
-use super::pages::Pages;
+use super::pages::{PAGE_BYTES, Pages};
 use crate::error::{Refusal, status_of};
 use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::Command;
 use crate::span::Span;
-use crate::store::{Budget, has_filter};
+use crate::store::{Budget, has_filter, memory_of};
 use crate::{check, watch};
 
 /// The largest response of a read, as in etcd.
@@ -34,13 +37,15 @@ const AUDITED_WRITES: usize = 16;
 #[tonic::async_trait]
 impl Kv for Etcd {
     async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
+        let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        self.read_range(&permit, request).await.map(Response::new)
+        self.list(&permit, &account, request).await.map(Response::new)
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Answer<Self::RangeStreamStream> {
+        let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
         check::range(&request)?;
         if has_filter(&request)
@@ -59,15 +64,21 @@ impl Kv for Etcd {
         let pages = Pages::new(Span::new(&request.key, &request.range_end), revision.unwrap_or_default(), limit);
         let (etcd, keys_only) = (self.clone(), request.keys_only);
         let parts = futures::stream::try_unfold(Some(pages), move |pages| {
-            let (etcd, last) = (etcd.clone(), last.clone());
+            let (etcd, last, account) = (etcd.clone(), last.clone(), account.clone());
             async move {
                 let Some(mut pages) = pages else { return Ok(None) };
+                // The last pair of a page may be the largest that there is.
+                let mut memory = account.wait_for(PAGE_BYTES + memory_of(1, etcd.options().max_request_bytes)).await;
                 let (page, pages) = etcd.clone().on_thread(move || Ok((pages.next(&etcd)?, pages))).await?;
                 let mut kvs: Vec<_> = page.into_iter().map(|(key, record)| record.into_pair(key)).collect();
-                kvs.iter_mut().filter(|_| keys_only).for_each(|pair| pair.value.clear());
+                kvs.iter_mut().filter(|_| keys_only).for_each(|pair| pair.value = Bytes::new());
                 let rest =
                     if pages.is_done() { last } else { RangeResponse { header: last.header, ..Default::default() } };
+                let pairs = kvs.len();
                 let part = RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..rest }) };
+                let encoded_bytes = part.encoded_len();
+                memory.shrink(memory_of(pairs, encoded_bytes));
+                account.queue(memory, || encoded_bytes);
                 Ok(Some((part, Some(pages).filter(|pages| !pages.is_done()))))
             }
         });
@@ -75,16 +86,18 @@ impl Kv for Etcd {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
+        let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        match self.write(&permit, Operation::RequestPut(request)).await? {
+        match self.write_within(&permit, &account, Operation::RequestPut(request)).await? {
             (Done::ResponsePut(response), header) => Ok(Response::new(PutResponse { header, ..response })),
             _ => Err(not_understood()),
         }
     }
 
     async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Answer<DeleteRangeResponse> {
+        let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        match self.write(&permit, Operation::RequestDeleteRange(request)).await? {
+        match self.write_within(&permit, &account, Operation::RequestDeleteRange(request)).await? {
             (Done::ResponseDeleteRange(response), header) => {
                 Ok(Response::new(DeleteRangeResponse { header, ..response }))
             }
@@ -93,8 +106,9 @@ impl Kv for Etcd {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
+        let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        self.run_txn(&permit, request).await.map(Response::new)
+        self.txn_within(&permit, &account, request).await.map(Response::new)
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Answer<CompactionResponse> {
@@ -116,55 +130,93 @@ impl Watch for Etcd {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Answer<Self::WatchStream> {
+        let account = Account::of(&request);
         let (metadata, mut extensions, requests) = request.into_parts();
         let requires_leader = self.check_leader(&metadata).await?;
-        Ok(Response::new(
-            watch::start(self, extensions.remove().unwrap_or_default(), requires_leader, requests.boxed()).boxed(),
-        ))
+        let permit = extensions.remove().unwrap_or_default();
+        if !account.is_limited() {
+            return Ok(Response::new(watch::start(self, permit, requires_leader, requests.boxed()).boxed()));
+        }
+        let body = watch::start_paced(self, permit, account, requires_leader, requests.boxed());
+        Ok(body.respond(futures::stream::empty().boxed()))
     }
 }
 
 impl Etcd {
+    /// Reads a range that is known to be small.
     pub(super) async fn read_range(&self, permit: &Permit, request: RangeRequest) -> Result<RangeResponse, Status> {
-        check::range(&request)?;
-        let snapshot = self.snapshot(request.serializable).await?;
-        permit.check(|rights| rights.reads(&Span::new(&request.key, &request.range_end)))?;
-        snapshot.state.check_revision(request.revision)?;
-        let header = self.header(snapshot.state.revision);
-        let response =
-            self.read(snapshot, move |view, state| view.range(&request, state.revision, &mut { RESPONSE_BYTES }));
-        Ok(RangeResponse { header, ..response.await? })
+        self.list(permit, &Account::default(), request).await
     }
 
+    async fn list(&self, permit: &Permit, account: &Account, request: RangeRequest) -> Result<RangeResponse, Status> {
+        check::range(&request)?;
+        let RangeRequest { key, range_end, serializable: is_serializable, .. } = request.clone();
+        let check = || permit.check(|rights| rights.reads(&Span::new(&key, &range_end)));
+        let (response, revision) = self
+            .read_within(account, is_serializable, check, move |view, state, tally| {
+                state.check_revision(request.revision)?;
+                view.metered_range(&request, state.revision, &mut { RESPONSE_BYTES }, tally)
+            })
+            .await?;
+        Ok(RangeResponse { header: self.header(revision), ..response })
+    }
+
+    /// Runs a transaction whose response is known to be small.
     pub(super) async fn run_txn(&self, permit: &Permit, txn: TxnRequest) -> Result<TxnResponse, Status> {
+        self.txn_within(permit, &Account::default(), txn).await
+    }
+
+    async fn txn_within(&self, permit: &Permit, account: &Account, txn: TxnRequest) -> Result<TxnResponse, Status> {
         if txn.success.iter().chain(&txn.failure).all(|operation| range_of(operation).is_some()) {
-            return Box::pin(self.read_txn(permit, txn)).await;
+            return Box::pin(self.read_txn(permit, account, txn)).await;
         }
-        match self.write(permit, Operation::RequestTxn(txn)).await? {
+        match self.write_within(permit, account, Operation::RequestTxn(txn)).await? {
             (Done::ResponseTxn(response), header) => Ok(TxnResponse { header, ..response }),
             _ => Err(not_understood()),
         }
     }
 
     /// Runs a transaction of ranges on this node.
-    async fn read_txn(&self, permit: &Permit, txn: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn read_txn(&self, permit: &Permit, account: &Account, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let operation = Operation::RequestTxn(txn.clone());
         check::operation(&operation, self.options().max_txn_ops)?;
-        let snapshot = self.snapshot(is_serializable(&txn)).await?;
-        permit.check(|rights| self.allows_operation(rights, &operation))?;
-        let header = self.header(snapshot.state.revision);
-        self.read(snapshot, move |view, state| {
-            let (succeeded, mut room) = (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
-            let mut responses = Vec::new();
-            for range in if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(range_of) {
-                state.check_txn_revision(range.revision)?;
-                let header = Some(ResponseHeader { revision: state.revision, ..ResponseHeader::default() });
-                let response = RangeResponse { header, ..view.range(range, state.revision, &mut room)? };
-                responses.push(ResponseOp { response: Some(Done::ResponseRange(response)) });
-            }
-            Ok(TxnResponse { header, succeeded, responses })
-        })
-        .await
+        let check = || permit.check(|rights| self.allows_operation(rights, &operation));
+        let (response, revision) = self
+            .read_within(account, is_serializable(&txn), check, move |view, state, tally| {
+                let (succeeded, mut room) = (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
+                let mut responses = Vec::new();
+                for range in if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(range_of) {
+                    state.check_txn_revision(range.revision)?;
+                    let header = Some(ResponseHeader { revision: state.revision, ..ResponseHeader::default() });
+                    let found = view.metered_range(range, state.revision, &mut room, tally)?;
+                    responses
+                        .push(ResponseOp { response: Some(Done::ResponseRange(RangeResponse { header, ..found })) });
+                    if tally.meter.is_short() {
+                        responses.clear();
+                    }
+                }
+                Ok(TxnResponse { header: None, succeeded, responses })
+            })
+            .await?;
+        Ok(TxnResponse { header: self.header(revision), ..response })
+    }
+
+    /// Writes once there is memory for the response.
+    async fn write_within(
+        &self,
+        permit: &Permit,
+        account: &Account,
+        operation: Operation,
+    ) -> Result<(Done, Option<ResponseHeader>), Status> {
+        let memory = self.reserve_for_write(account, &operation).await?;
+        let (done, header) = self.write(permit, operation).await?;
+        account.queue(memory, || match &done {
+            Done::ResponseRange(response) => response.encoded_len(),
+            Done::ResponsePut(response) => response.encoded_len(),
+            Done::ResponseDeleteRange(response) => response.encoded_len(),
+            Done::ResponseTxn(response) => response.encoded_len(),
+        });
+        Ok((done, header))
     }
 
     pub(super) async fn write(

@@ -60,10 +60,13 @@ impl Lease for Etcd {
     }
 
     async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> Answer<LeaseTimeToLiveResponse> {
+        let account = calamus_memory::Account::of(&request);
         let (permit, request) = self.open(request).await?;
+        let memory = self.reserve_for_lease(&account, &request).await?;
         let reply = self.call(&permit, Command::Describe(request)).await?;
         let lease = reply.lease.unwrap_or(LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() });
         permit.check(|rights| lease.keys.iter().all(|key| rights.reads(&Span::key(key))))?;
+        account.queue(memory, || lease.keys.iter().map(|key| key.len()).sum());
         Ok(Response::new(LeaseTimeToLiveResponse { header: self.header(reply.revision), ..lease }))
     }
 

@@ -7,11 +7,13 @@
 //! | `queue` | `Lock` and `Election` |
 //! | `cluster` | `Cluster` and `Maintenance` |
 //! | `moving` | `Import`, and the file of `Maintenance.Snapshot` |
+//! | `memory` | reserves the memory of responses |
 //! | `pages` | reads all keys of a revision, a part at a time |
 
 mod cluster;
 mod kv;
 mod lease;
+mod memory;
 mod moving;
 mod pages;
 mod queue;
@@ -28,6 +30,7 @@ use calamus_proto::etcd::v3lockpb::lock_server::LockServer;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+pub use self::memory::status_of_shortage;
 use crate::front::Etcd;
 use crate::host::Permit;
 

@@ -5,6 +5,7 @@ use std::io::{BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use calamus_memory::Account;
 use calamus_proto::etcd::etcdserverpb::SnapshotResponse;
 use calamus_proto::etcd::importpb::import_server::Import;
 use calamus_proto::etcd::importpb::import_step::Step;
@@ -72,7 +73,9 @@ impl Import for Etcd {
 pub(super) async fn snapshot(
     etcd: &Etcd,
     permit: Permit,
+    account: &Account,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
+    let memory = etcd.reserve_for_snapshot(account).await?;
     let snapshot = match etcd.node().reaches_quorum().await {
         true => Etcd::snapshot(etcd, false).await?,
         // An operator needs it most when the quorum is lost.
@@ -80,7 +83,12 @@ pub(super) async fn snapshot(
     };
     permit.check(|rights| rights.has(Privilege::Backup))?;
     let (accounts, builder) = (etcd.host().accounts()?, etcd.clone());
-    let file = etcd.on_thread(move || build(&builder, snapshot, accounts)).await?;
+    let build_file = move || {
+        // The thread goes on even if the client leaves.
+        let _memory = memory;
+        build(&builder, snapshot, accounts)
+    };
+    let file = etcd.on_thread(build_file).await?;
     let (left, etcd) = (file.metadata().map_err(scratch_failed)?.len(), etcd.clone());
     let blobs = futures::stream::try_unfold((file, left), move |(mut file, left)| {
         let etcd = etcd.clone();

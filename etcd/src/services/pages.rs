@@ -10,9 +10,10 @@ use tonic::Status;
 use crate::error::status_of;
 use crate::front::{Etcd, Snapshot};
 use crate::span::Span;
-use crate::store::{Budget, Record};
+use crate::store::{Budget, Record, memory_of};
 
-const PAGE_BYTES: usize = 1 << 20;
+/// A page ends once it takes this much memory, together with its encoded copy.
+pub(super) const PAGE_BYTES: usize = 2 << 20;
 
 /// A read that holds no snapshot between its pages, and so fails if its revision is compacted meanwhile.
 pub(super) struct Pages {
@@ -65,7 +66,7 @@ impl Pages {
                 self.rest = Some(Span { start: key, end: span.end.clone() });
                 return Ok(ControlFlow::Break(()));
             }
-            bytes += key.len() + record.bytes();
+            bytes += memory_of(1, key.len() + record.bytes());
             page.push((key, record));
             Ok(ControlFlow::Continue(()))
         })?;

@@ -28,7 +28,7 @@ mod state;
 mod view;
 
 pub(crate) use layout::{Change, Position, Record};
-pub(crate) use range::has_filter;
+pub(crate) use range::{Tally, has_filter, memory_of};
 pub(crate) use state::{Deferred, State};
 pub(crate) use view::{Budget, Trees, View};
 

@@ -1,8 +1,10 @@
 //! etcd's `Range` and `Compare` on a view.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
 use std::ops::ControlFlow;
 
+use calamus_memory::Meter;
 use calamus_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use calamus_proto::etcd::etcdserverpb::{Compare, RangeRequest, RangeResponse};
@@ -13,9 +15,79 @@ use super::{Record, Trees, View};
 use crate::error::Refusal;
 use crate::span::Span;
 
+/// What a pair takes beyond its bytes: its place in a growing list, and its two allocations.
+const PAIR_BYTES: usize = 224;
+
+/// The memory of a response of one or more ranges. The default has no limit.
+#[derive(Default)]
+pub(crate) struct Tally {
+    pub meter: Meter,
+    /// What the finished ranges take.
+    earlier_bytes: usize,
+}
+
+impl Tally {
+    pub fn new(meter: Meter) -> Tally {
+        Tally { meter, earlier_bytes: 0 }
+    }
+
+    /// For a read that begins again.
+    pub fn restart(self) -> Tally {
+        Tally::new(self.meter)
+    }
+
+    fn cover(&mut self, range_bytes: usize) -> bool {
+        self.meter.cover(self.earlier_bytes + range_bytes)
+    }
+}
+
+/// The memory of so many pairs of `bytes` in all, together with their encoded copy.
+pub(crate) fn memory_of(pairs: usize, bytes: usize) -> usize {
+    2 * bytes + pairs * PAIR_BYTES
+}
+
+/// What the pairs of a range would take that were only measured.
+struct Dropped {
+    memory_bytes: usize,
+    /// A sorted range with a limit keeps only so many pairs at once. At worst they are the largest.
+    most_kept: usize,
+    largest: BinaryHeap<Reverse<usize>>,
+}
+
+impl Dropped {
+    fn new(most_kept: usize) -> Dropped {
+        Dropped { memory_bytes: 0, most_kept, largest: BinaryHeap::new() }
+    }
+
+    fn add(&mut self, pair: &KeyValue) {
+        let bytes = memory_of(1, size(pair));
+        self.memory_bytes += bytes;
+        if self.most_kept == usize::MAX {
+            return;
+        }
+        self.largest.push(Reverse(bytes));
+        if self.largest.len() > self.most_kept
+            && let Some(Reverse(smallest)) = self.largest.pop()
+        {
+            self.memory_bytes -= smallest;
+        }
+    }
+}
+
 impl<T: Trees> View<'_, T> {
     /// Answers a request whose revision is checked, without a header. `room` is what is left of the response, in bytes.
     pub fn range(&self, request: &RangeRequest, current: i64, room: &mut usize) -> Result<RangeResponse, LayerError> {
+        self.metered_range(request, current, room, &mut Tally::default())
+    }
+
+    /// Like [`Self::range`], and counts the memory. Once the tally's meter is short, the response is of no use.
+    pub fn metered_range(
+        &self,
+        request: &RangeRequest,
+        current: i64,
+        room: &mut usize,
+        tally: &mut Tally,
+    ) -> Result<RangeResponse, LayerError> {
         let span = Span::new(&request.key, &request.range_end);
         let revision = if request.revision > 0 { request.revision } else { current };
         if request.count_only {
@@ -30,34 +102,50 @@ impl<T: Trees> View<'_, T> {
             pairs.sort_by(|a, b| if order == SortOrder::Descend { by(target, b, a) } else { by(target, a, b) });
         };
 
-        let (mut kvs, mut seen, mut bytes, mut is_whole) = (Vec::new(), 0, 0, true);
+        let mut kvs = Vec::new();
+        // The most pairs that are kept at once. A sort then halves them.
+        let most_kept = limit.saturating_add(1).saturating_mul(2);
+        let mut dropped = Dropped::new(if reads_all { most_kept } else { usize::MAX });
+        let (mut seen, mut passed, mut bytes, mut is_whole) = (0, 0, 0, true);
         self.scan(&span, revision, |key, mut record| {
             seen += 1;
             if passes(request, &record) {
                 if request.keys_only && target != SortTarget::Value {
                     record.value = bytes::Bytes::new();
                 }
-                kvs.push(record.into_pair(key));
-                bytes += kvs.last().map_or(0, size);
+                let pair = record.into_pair(key);
+                passed += 1;
+                bytes += size(&pair);
+                kvs.push(pair);
+                if !tally.cover(memory_of(kvs.len(), bytes) + dropped.memory_bytes) {
+                    std::mem::take(&mut kvs).iter().for_each(|pair| dropped.add(pair));
+                    bytes = 0;
+                }
             }
-            if kvs.len() > limit && !reads_all {
+            if passed > limit && !reads_all || tally.meter.is_hopeless() {
                 is_whole = false;
                 return Ok(ControlFlow::Break(()));
             }
-            if kvs.len() / 2 > limit {
+            if kvs.len() >= most_kept {
                 sort(&mut kvs);
                 kvs.truncate(limit + 1);
                 bytes = kvs.iter().map(size).sum();
             }
             if bytes > *room { Err(Refusal::RESPONSE_TOO_LARGE.into()) } else { Ok(ControlFlow::Continue(())) }
         })?;
+        if tally.meter.is_short() {
+            tally.earlier_bytes += dropped.memory_bytes;
+            return Ok(RangeResponse::default());
+        }
         if is_sorted {
             sort(&mut kvs);
         }
         let more = kvs.len() > limit;
         kvs.truncate(limit);
-        kvs.iter_mut().filter(|_| request.keys_only).for_each(|pair| pair.value.clear());
-        *room = room.saturating_sub(kvs.iter().map(size).sum());
+        kvs.iter_mut().filter(|_| request.keys_only).for_each(|pair| pair.value = bytes::Bytes::new());
+        bytes = kvs.iter().map(size).sum();
+        *room = room.saturating_sub(bytes);
+        tally.earlier_bytes += memory_of(kvs.len(), bytes);
         Ok(RangeResponse { header: None, kvs, more, count: if is_whole { seen } else { self.count(&span, revision)? } })
     }
 

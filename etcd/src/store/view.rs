@@ -118,6 +118,14 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(record)
     }
 
+    /// The size of a key's newest record, or 0. It copies nothing.
+    pub fn stored_bytes(&self, key: &[u8]) -> Result<usize, LayerError> {
+        self.spend(0)?;
+        let Some(mut keys) = self.trees.cursor(KEYS)? else { return Ok(0) };
+        let is_found = keys.seek(key)? && keys.key() == key;
+        Ok(if is_found { keys.value().len() } else { 0 })
+    }
+
     pub fn is_deferred(&self, key: &[u8], record: &Record) -> bool {
         self.deferred.iter().any(|delete| delete.deletes(self.newest, key, record))
     }
@@ -169,7 +177,7 @@ impl<'a, T: Trees> View<'a, T> {
             let mut record = match marked.take_if(|(marked, _)| *marked == key) {
                 Some((_, at)) => {
                     marked = self.next_marked(span, after(&key), revision)?;
-                    self.change(at)?.previous
+                    self.previous(at)?
                 }
                 None => Some(Record::decode(self.copy(&keys)?)?),
             };
@@ -177,7 +185,7 @@ impl<'a, T: Trees> View<'a, T> {
                 found = keys.next()?;
             }
             while let Some(later) = record.as_ref().filter(|record| record.at.revision > revision) {
-                record = self.change(later.at)?.previous;
+                record = self.previous(later.at)?;
             }
             if let Some(record) = record
                 && visit(key, record)?.is_break()
@@ -204,11 +212,14 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(None)
     }
 
-    fn change(&self, at: Position) -> Result<Change, LayerError> {
+    /// The record that a change has replaced.
+    fn previous(&self, at: Position) -> Result<Option<Record>, LayerError> {
         let missing = || LayerError::unreadable(LOG, format_args!("it lacks a change of revision {}", at.revision));
         let bytes = self.trees.value(LOG, &at.encode())?.ok_or_else(missing)?;
         self.spend(bytes.len())?;
-        Change::decode(at, bytes)
+        let previous = Change::decode(at, bytes)?.previous;
+        // A slice would keep the newer value in memory too.
+        Ok(previous.map(|record| Record { value: Bytes::copy_from_slice(&record.value), ..record }))
     }
 
     /// Counts the keys that existed at `revision`.

@@ -1,11 +1,11 @@
 //! Reads each new change once, and hands it to the watchers that have caught up.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
@@ -22,6 +22,10 @@ use crate::store::{Change, Position, State, View};
 const READ_BYTES: usize = 1 << 20;
 /// A stream whose mailbox holds this much gets no more.
 const MAILBOX_BYTES: usize = 4 << 20;
+/// A mailbox with older mail gives up its changes. So all mailboxes together share only the newest changes.
+pub(super) const MAIL_LIFE: Duration = Duration::from_secs(1);
+/// An empty mailbox keeps room for so many letters.
+const KEPT_LETTERS: usize = 16;
 
 /// Identifies a watcher within the node. Its `watch_id` may be used again.
 pub(super) type Token = u64;
@@ -33,28 +37,51 @@ pub(super) enum Mail {
     Behind(i64),
 }
 
+struct Letter {
+    token: Token,
+    mail: Mail,
+    bytes: usize,
+    sent: Instant,
+}
+
 #[derive(Default)]
 pub(super) struct Mailbox {
     /// With their size in bytes.
-    mail: Mutex<(Vec<(Token, Mail)>, usize)>,
+    letters: Mutex<(VecDeque<Letter>, usize)>,
     pub arrived: Notify,
 }
 
 impl Mailbox {
-    pub fn take(&self) -> Vec<(Token, Mail)> {
-        std::mem::take(&mut *self.mail.lock()).0
+    pub fn count(&self) -> usize {
+        self.letters.lock().0.len()
+    }
+
+    /// Takes the oldest mail. The rest stays here, where it can be given up if the client stalls.
+    pub fn pop(&self) -> Option<(Token, Mail)> {
+        let (letters, held) = &mut *self.letters.lock();
+        let letter = letters.pop_front()?;
+        *held -= letter.bytes;
+        if letters.is_empty() {
+            letters.shrink_to(KEPT_LETTERS);
+        }
+        Some((letter.token, letter.mail))
     }
 
     /// Returns `false`, and keeps nothing, if there is no room for `bytes`.
-    fn put(&self, token: Token, mail: Mail, bytes: usize) -> bool {
-        let (all, held) = &mut *self.mail.lock();
-        let has_room = bytes == 0 || *held < MAILBOX_BYTES;
+    fn put(&self, letter: Letter) -> bool {
+        let (letters, held) = &mut *self.letters.lock();
+        let has_room = letter.bytes == 0 || *held < MAILBOX_BYTES;
         if has_room {
-            all.push((token, mail));
-            *held += bytes;
+            *held += letter.bytes;
+            letters.push_back(letter);
             self.arrived.notify_one();
         }
         has_room
+    }
+
+    fn has_stale_changes(&self, now: Instant) -> bool {
+        let (letters, held) = &*self.letters.lock();
+        *held > 0 && letters.front().is_some_and(|oldest| now >= oldest.sent + MAIL_LIFE)
     }
 }
 
@@ -127,10 +154,17 @@ impl Hub {
         true
     }
 
-    /// Empties a mailbox. With that mail, its joined watchers have all changes up to the returned revision.
-    pub(super) fn settle(&self, mailbox: &Mailbox) -> (Vec<(Token, Mail)>, i64) {
+    /// Counts the mail of a mailbox. With that mail, its joined watchers have all changes up to the returned revision.
+    pub(super) fn settle(&self, mailbox: &Mailbox) -> (usize, i64) {
         let watchers = self.watchers.lock();
-        (mailbox.take(), watchers.next.revision - 1)
+        (mailbox.count(), watchers.next.revision - 1)
+    }
+
+    /// Gives up the changes in a mailbox whose client does not keep up.
+    pub(super) fn set_aside_stale(&self, mailbox: &Mailbox) {
+        if mailbox.has_stale_changes(Instant::now()) {
+            self.watchers.lock().set_aside(mailbox);
+        }
     }
 
     pub(super) fn moved(&self) -> watch::Receiver<()> {
@@ -184,9 +218,15 @@ impl Hub {
                 }
             }
         }
+        let sent = Instant::now();
         for (token, changes) in matches {
+            if let Some(stale) = watchers.all.get(&token).filter(|joined| joined.mailbox.has_stale_changes(sent)) {
+                let mailbox = stale.mailbox.clone();
+                watchers.set_aside(&mailbox);
+            }
+            let Some(joined) = watchers.all.get(&token) else { continue };
             let bytes = changes.iter().map(|change| change.bytes() + 64).sum();
-            if is_part || !watchers.all[&token].mailbox.put(token, Mail::Changes(changes), bytes) {
+            if is_part || !joined.mailbox.put(Letter { token, mail: Mail::Changes(changes), bytes, sent }) {
                 watchers.dismiss(token, from.revision);
             }
         }
@@ -208,8 +248,28 @@ impl Watchers {
 
     fn dismiss(&mut self, token: Token, revision: i64) {
         if let Some(joined) = self.remove(token) {
-            joined.mailbox.put(token, Mail::Behind(revision.max(joined.from)), 0);
+            let mail = Mail::Behind(revision.max(joined.from));
+            joined.mailbox.put(Letter { token, mail, bytes: 0, sent: Instant::now() });
         }
+    }
+
+    /// Sets each watcher behind that has mail. Its first letter then says where it continues, and the others are dropped.
+    fn set_aside(&mut self, mailbox: &Mailbox) {
+        let (letters, held) = &mut *mailbox.letters.lock();
+        let mut behind = HashSet::new();
+        letters.retain_mut(|letter| {
+            if !behind.insert(letter.token) {
+                return false;
+            }
+            if let Mail::Changes(changes) = &letter.mail {
+                letter.mail = Mail::Behind(changes[0].at.revision);
+                letter.bytes = 0;
+                self.remove(letter.token);
+            }
+            true
+        });
+        letters.shrink_to_fit();
+        *held = 0;
     }
 }
 
@@ -257,13 +317,31 @@ mod tests {
             let at = Position::start_of(revision);
             let changes = vec![Change { at, key: "k".into(), new: None, previous: None }];
             hub.hand_out(at, Read::Changes { changes, next: Position::start_of(revision + 1), is_part: false });
-            let mut served: Vec<Token> = mailbox.take().into_iter().map(|(token, _)| token).collect();
+            let mut served: Vec<Token> = std::iter::from_fn(|| mailbox.pop()).map(|(token, _)| token).collect();
             served.sort_unstable();
             assert_eq!(served, tokens);
             hub.end_watcher(tokens.remove(0));
         }
         let left = hub.watchers.lock();
         assert_eq!([hub.count(), left.all.len(), left.by_key.len(), left.by_range.len()], [0; 4]);
+    }
+
+    #[test]
+    fn a_watcher_whose_mail_is_set_aside_continues_at_its_first_undelivered_revision() {
+        let (hub, mailbox) = (Hub::default(), Arc::<Mailbox>::default());
+        let busy = join(&hub, &Span::key(&"k".into()), &mailbox);
+        let idle = join(&hub, &Span::key(&"other".into()), &mailbox);
+        for revision in 2..6 {
+            let at = Position::start_of(revision);
+            let changes = vec![Change { at, key: "k".into(), new: None, previous: None }];
+            hub.hand_out(at, Read::Changes { changes, next: Position::start_of(revision + 1), is_part: false });
+        }
+        assert!(matches!(mailbox.pop(), Some((_, Mail::Changes(_)))));
+        assert!(mailbox.has_stale_changes(Instant::now() + MAIL_LIFE));
+        hub.watchers.lock().set_aside(&mailbox);
+        assert!(matches!(mailbox.pop(), Some((token, Mail::Behind(3))) if token == busy));
+        assert!(mailbox.pop().is_none());
+        assert!(hub.watchers.lock().all.keys().eq([&idle]));
     }
 
     fn join(hub: &Hub, span: &Span, mailbox: &Arc<Mailbox>) -> Token {

@@ -11,9 +11,17 @@
 //! mailbox. Both sources read the same log, and pass on only whole revisions.
 //!
 //! A stream sends progress only after it has emptied its mailbox, with the revision that the hub had reached then.
+//!
+//! # Why a client that does not read holds next to nothing
+//!
+//! The log has every event, so nothing in memory is needed for long. A response goes out in pieces, and only a small window
+//! of them waits for the transport (`outlet`). The changes behind it are a cache, which is dropped if the client stalls and
+//! read again when it continues (`batch`). Mail that is older than a second is dropped too, and its watchers fall behind.
 
+mod batch;
 mod hub;
+mod outlet;
 mod stream;
 
 pub(crate) use hub::Hub;
-pub(crate) use stream::{changes_of, start};
+pub(crate) use stream::{changes_of, start, start_paced};

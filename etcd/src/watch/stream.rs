@@ -6,49 +6,83 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use calamus_memory::{Account, OwnBody, Reservation};
 use calamus_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use calamus_proto::etcd::mvccpb::Event;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::batch::{Batch, Selection};
 use super::hub::{Mail, Mailbox, Token};
+use super::outlet::{Outlet, Way};
 use crate::error::Refusal;
 use crate::front::Etcd;
 use crate::host::Permit;
 use crate::span::Span;
-use crate::store::{Change, Position};
+use crate::store::Position;
 
 /// A watcher that is behind gets about this much in one response, and reads at most sixteen times as much for it.
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Up to so many new changes go out as one response for each revision, as etcd sends them. More share one.
 const SEPARATE_CHANGES: usize = 8;
+/// Larger changes share a response too.
+const SEPARATE_BYTES: usize = 128 << 10;
 const MAX_WATCHERS: usize = 100_000;
+/// What a watcher takes without its keys.
+const WATCHER_BYTES: usize = 768;
 /// The key and the range's end of a watcher together. No stored key has half of that.
 const MAX_SPAN_BYTES: usize = 4 << 10;
 /// The `watch_id` of a response that concerns no watcher, or all of them.
 const NO_ID: i64 = -1;
+const NO_MEMORY: &str = "this node has no memory for another watcher of this client; watch ranges instead of single keys, \
+                         or raise --memory-mib";
 
 pub(crate) type Responses = ReceiverStream<Result<WatchResponse, Status>>;
 
-/// Serves a stream until its responses are dropped. The end of `requests` ends no watcher.
-pub(crate) fn start(
+type Requests = BoxStream<'static, Result<WatchRequest, Status>>;
+
+/// Serves a stream of whole responses until they are dropped. The end of `requests` ends no watcher.
+pub(crate) fn start(etcd: &Etcd, permit: Permit, requires_leader: bool, requests: Requests) -> Responses {
+    let (sender, responses) = mpsc::channel(SEPARATE_CHANGES);
+    spawn(Outlet::new(etcd, Account::default(), Way::Whole(sender)), permit, requires_leader, requests);
+    ReceiverStream::new(responses)
+}
+
+/// Like [`start`], within the memory of `account`.
+pub(crate) fn start_paced(
     etcd: &Etcd,
     permit: Permit,
+    account: Account,
     requires_leader: bool,
-    requests: BoxStream<'static, Result<WatchRequest, Status>>,
-) -> Responses {
-    let (out, responses) = mpsc::channel(SEPARATE_CHANGES);
-    let (watchers, tokens, behind, mailbox) = Default::default();
-    let (etcd, client) = (etcd.clone(), out.clone());
-    let mut stream =
-        WatchStream { etcd: etcd.clone(), permit, out, watchers, tokens, behind, mailbox, next_id: 0, progress: None };
+    requests: Requests,
+) -> OwnBody {
+    let (way, body) = Way::paced();
+    spawn(Outlet::new(etcd, account, way), permit, requires_leader, requests);
+    body
+}
+
+fn spawn(out: Outlet, permit: Permit, requires_leader: bool, requests: Requests) {
+    let etcd = out.etcd.clone();
+    let client = out.way.clone();
+    let mut stream = WatchStream {
+        etcd: etcd.clone(),
+        permit,
+        mailbox: out.mailbox.clone(),
+        out,
+        watchers: BTreeMap::new(),
+        watcher_bytes: 0,
+        watcher_memory: Reservation::default(),
+        tokens: HashMap::new(),
+        behind: VecDeque::new(),
+        next_id: 0,
+        progress: None,
+    };
     tokio::spawn(async move {
         let status = tokio::select! {
             () = client.closed() => return,
@@ -56,9 +90,8 @@ pub(crate) fn start(
             Err(status) = stream.run(requests) => status,
         };
         drop(stream);
-        let _ = client.send(Err(status)).await;
+        client.fail(status).await;
     });
-    ReceiverStream::new(responses)
 }
 
 /// The events of `span` from a revision on, for this crate's own use. It ends if that revision is compacted.
@@ -91,9 +124,16 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn wants(&self, change: &Change) -> bool {
-        let filter = if change.new.is_some() { FilterType::Noput } else { FilterType::Nodelete };
-        !self.request.filters.contains(&filter.into())
+    /// An empty batch for this watcher. Only events after the revision `oldest` have their previous values.
+    fn batch(&self, etcd: &Etcd, oldest: i64) -> Batch {
+        let selection = Selection {
+            span: self.span.clone(),
+            wants_puts: !self.request.filters.contains(&FilterType::Noput.into()),
+            wants_deletes: !self.request.filters.contains(&FilterType::Nodelete.into()),
+            previous_after: if self.request.prev_kv { oldest } else { i64::MAX },
+        };
+        let fragment_bytes = etcd.options().max_request_bytes + (512 << 10);
+        Batch::new(selection, self.request.fragment.then_some(fragment_bytes))
     }
 
     /// Whether progress may name a revision that the hub has completed.
@@ -102,11 +142,18 @@ impl Watcher {
     }
 }
 
+/// The memory of a watcher, with its entries in the hub.
+fn memory_of(request: &WatchCreateRequest) -> usize {
+    WATCHER_BYTES + 2 * request.key.len() + request.range_end.len()
+}
+
 struct WatchStream {
     etcd: Etcd,
     permit: Permit,
-    out: mpsc::Sender<Result<WatchResponse, Status>>,
+    out: Outlet,
     watchers: BTreeMap<Token, Watcher>,
+    watcher_bytes: usize,
+    watcher_memory: Reservation,
     tokens: HashMap<i64, Token>,
     behind: VecDeque<Token>,
     mailbox: Arc<Mailbox>,
@@ -122,7 +169,7 @@ impl Drop for WatchStream {
 }
 
 impl WatchStream {
-    async fn run(&mut self, requests: BoxStream<'static, Result<WatchRequest, Status>>) -> Result<(), Status> {
+    async fn run(&mut self, requests: Requests) -> Result<(), Status> {
         let mut requests = pin!(requests.chain(futures::stream::pending()));
         let (mailbox, mut moved, period) =
             (self.mailbox.clone(), self.etcd.hub().moved(), self.etcd.options().progress_interval);
@@ -136,7 +183,7 @@ impl WatchStream {
                     Some(RequestUnion::ProgressRequest(_)) => self.progress = Some(self.revision().await?),
                     None => {}
                 },
-                () = mailbox.arrived.notified() => self.deliver(mailbox.take()).await?,
+                () = mailbox.arrived.notified() => self.deliver(mailbox.count()).await?,
                 () = tokio::task::yield_now(), if !self.behind.is_empty() => self.catch_up().await?,
                 _ = ticks.tick() => self.report_idle().await?,
                 Ok(()) = moved.changed(), if self.progress.is_some() => {}
@@ -154,7 +201,7 @@ impl WatchStream {
     }
 
     async fn send(&self, response: WatchResponse) -> Result<(), Status> {
-        self.out.send(Ok(response)).await.map_err(|_| Status::cancelled("the client has gone"))
+        self.out.send(response).await
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
@@ -166,6 +213,7 @@ impl WatchStream {
         (request.key, request.range_end) =
             (Bytes::copy_from_slice(&request.key), Bytes::copy_from_slice(&request.range_end));
         let (span, revision) = (Span::new(&request.key, &request.range_end), self.revision().await?);
+        let watcher_bytes = self.watcher_bytes + memory_of(&request);
         let refusal = match self.permit.check(|rights| rights.reads(&span)) {
             _ if request.start_revision < 0 => Status::from(Refusal::COMPACTED).message().to_owned(),
             Err(status) => reason_of(&status),
@@ -177,7 +225,10 @@ impl WatchStream {
                 "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
             }
             Ok(_) if self.watchers.len() >= MAX_WATCHERS => format!("a stream has at most {MAX_WATCHERS} watchers"),
-            Ok(_) => String::new(),
+            Ok(_) => match self.out.account.cover_request(&mut self.watcher_memory, watcher_bytes) {
+                Ok(()) => String::new(),
+                Err(_) => NO_MEMORY.to_owned(),
+            },
         };
         if !refusal.is_empty() {
             let response = self.response(NO_ID, revision);
@@ -185,6 +236,7 @@ impl WatchStream {
                 .send(WatchResponse { created: true, canceled: true, cancel_reason: refusal, ..response })
                 .await;
         }
+        self.watcher_bytes = watcher_bytes;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.tokens.contains_key(id)).expect("the watchers are limited");
@@ -202,7 +254,7 @@ impl WatchStream {
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
-        self.deliver(self.mailbox.take()).await?;
+        self.deliver(self.mailbox.count()).await?;
         let Some(token) = self.tokens.get(&id).copied() else { return Ok(()) };
         let response = self.response(id, self.revision().await?);
         self.end(token, response).await
@@ -211,13 +263,18 @@ impl WatchStream {
     /// Ends a watcher with its last response.
     async fn end(&mut self, token: Token, response: WatchResponse) -> Result<(), Status> {
         self.etcd.hub().end_watcher(token);
-        self.watchers.remove(&token);
+        if let Some(watcher) = self.watchers.remove(&token) {
+            self.watcher_bytes -= memory_of(&watcher.request);
+            self.watcher_memory.shrink(self.watcher_bytes);
+        }
         self.tokens.remove(&response.watch_id);
         self.send(WatchResponse { canceled: true, ..response }).await
     }
 
-    async fn deliver(&mut self, all: Vec<(Token, Mail)>) -> Result<(), Status> {
-        for (token, mail) in all {
+    /// Delivers the oldest `count` letters, or all if some were dropped meanwhile.
+    async fn deliver(&mut self, count: usize) -> Result<(), Status> {
+        for _ in 0..count {
+            let Some((token, mail)) = self.mailbox.pop() else { break };
             let Some(watcher) = self.watchers.get_mut(&token) else { continue };
             let changes = match mail {
                 Mail::Changes(changes) => changes,
@@ -227,14 +284,20 @@ impl WatchStream {
                     continue;
                 }
             };
-            let is_together =
-                |a: &Arc<Change>, b: &Arc<Change>| changes.len() > SEPARATE_CHANGES || a.at.revision == b.at.revision;
-            for part in changes.chunk_by(is_together) {
-                let Some(watcher) = self.watchers.get(&token) else { break };
-                let events = part.iter().filter(|change| watcher.wants(change));
-                let events = events.map(|change| change.to_event(watcher.request.prev_kv)).collect();
-                let through = part[part.len() - 1].at.revision;
-                self.send_events(token, events, through, through).await?;
+            // Batches can give their changes up, so only a small mail is split: its later parts wait here.
+            let is_split = changes.len() <= SEPARATE_CHANGES
+                && changes.iter().map(|change| change.bytes()).sum::<usize>() <= SEPARATE_BYTES;
+            let mut changes = changes.into_iter().peekable();
+            while let Some(first) = changes.peek().map(|change| change.at.revision)
+                && let Some(watcher) = self.watchers.get(&token)
+            {
+                let mut batch = watcher.batch(&self.etcd, 0);
+                while let Some(change) = changes.next_if(|change| !is_split || change.at.revision == first) {
+                    batch.through = change.at.revision;
+                    batch.add(change, usize::MAX);
+                }
+                let revision = batch.through;
+                self.send_events(token, batch, revision).await?;
             }
         }
         Ok(())
@@ -253,73 +316,60 @@ impl WatchStream {
             let response = WatchResponse { compact_revision: oldest, ..self.response(watcher.id, 0) };
             return self.end(token, response).await;
         }
-        let reader = Watcher { request: watcher.request.clone(), span: watcher.span.clone(), ..*watcher };
-        let (events, through) = self
+        // The revision before the compacted one is gone, as far as clients know.
+        let (empty, from) = (watcher.batch(&self.etcd, oldest), watcher.next);
+        let (memory, cache_bytes) = self.out.cache_memory();
+        let mut batch = self
             .etcd
             .read(snapshot, move |view, _| {
-                let (mut events, mut through, mut bytes, mut last) = (Vec::new(), current.max(reader.next - 1), 0, 0);
-                view.changes(Position::start_of(reader.next), |change| {
+                let mut batch = empty.empty_copy();
+                batch.through = current.max(from - 1);
+                let (mut bytes, mut last) = (0, 0);
+                view.changes(Position::start_of(from), |change| {
                     let revision = change.at.revision;
                     if revision > current || revision > last && bytes >= 16 * RESPONSE_BYTES {
-                        through = through.min(revision - 1);
+                        batch.through = batch.through.min(revision - 1);
                         return Ok(ControlFlow::Break(()));
                     }
-                    let is_wanted = reader.span.contains(&change.key) && reader.wants(&change);
-                    (last, bytes) = (revision, bytes + (change.bytes() + 64) * if is_wanted { 16 } else { 1 });
-                    // The revision before the compacted one is gone, as far as clients know.
-                    events.extend(is_wanted.then(|| change.to_event(reader.request.prev_kv && revision > oldest)));
+                    let size = change.bytes() + 64;
+                    let is_wanted = batch.add(change, cache_bytes);
+                    last = revision;
+                    bytes += if is_wanted { 16 * size } else { size };
                     Ok(ControlFlow::Continue(()))
                 })?;
-                Ok((events, through))
+                Ok(batch)
             })
             .await?;
+        batch.keep(memory);
+        let through = batch.through;
         // Join before sending, or a busy hub would always be ahead.
         let watcher = self.watchers.get_mut(&token).expect("it was found");
         watcher.is_joined =
             through >= current && self.etcd.hub().join(token, &watcher.span, (current, through + 1), &self.mailbox);
         self.behind.extend((!watcher.is_joined).then_some(token));
-        self.send_events(token, events, through, current).await
+        self.send_events(token, batch, current).await
     }
 
-    /// Sends all events of a watcher up to the revision `through`, unless its user has lost the right to them.
-    async fn send_events(
-        &mut self,
-        token: Token,
-        events: Vec<Event>,
-        through: i64,
-        revision: i64,
-    ) -> Result<(), Status> {
+    /// Sends a batch with `revision` in its header, unless the watcher's user has lost the right to it.
+    async fn send_events(&mut self, token: Token, batch: Batch, revision: i64) -> Result<(), Status> {
         let watcher = self.watchers.get_mut(&token).expect("the caller has found it");
-        watcher.next = through + 1;
-        if events.is_empty() {
+        watcher.next = batch.through + 1;
+        if batch.is_empty() {
             return Ok(());
         }
         watcher.is_idle = false;
-        let (id, limit) = (
-            watcher.id,
-            if watcher.request.fragment { self.etcd.options().max_request_bytes + (512 << 10) } else { usize::MAX },
-        );
+        let id = watcher.id;
         if let Err(status) = self.permit.check(|rights| rights.reads(&watcher.span)) {
+            drop(batch);
             return self.end(token, WatchResponse { cancel_reason: reason_of(&status), ..self.response(id, 0) }).await;
         }
-        let (mut response, mut bytes) = (self.response(id, revision), 0);
-        for event in events {
-            let size = if limit < usize::MAX { event.encoded_len() + 64 } else { 0 };
-            if bytes > 0 && bytes + size >= limit {
-                let events = std::mem::take(&mut response.events);
-                self.send(WatchResponse { fragment: true, events, ..response.clone() }).await?;
-                bytes = 0;
-            }
-            bytes += size;
-            response.events.push(event);
-        }
-        self.send(response).await
+        self.out.send_batch(self.response(id, revision), batch).await
     }
 
     /// Delivers the mail, and returns the revision up to which the joined watchers have everything.
     async fn settle(&mut self) -> Result<i64, Status> {
-        let (mail, revision) = self.etcd.hub().settle(&self.mailbox);
-        self.deliver(mail).await.map(|()| revision)
+        let (count, revision) = self.etcd.hub().settle(&self.mailbox);
+        self.deliver(count).await.map(|()| revision)
     }
 
     /// Answers a request for progress, as soon as all watchers have the revision at which it came.

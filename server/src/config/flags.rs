@@ -124,6 +124,7 @@ pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConf
     let matches = command.clone().try_get_matches_from(arguments).map_err(wrong)?;
     let mut config = ServeConfig::from_arg_matches(&matches).map_err(wrong)?;
     config.settings = command.get_arguments().filter_map(|arg| setting(arg, &matches, &file)).collect();
+    config.fit_to_memory();
     config.settings.extend(file.target_lines.iter().cloned());
     (config.arguments, config.file) = (Some(arguments.to_vec()), Some(file));
     Ok(config)

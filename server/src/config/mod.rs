@@ -8,6 +8,7 @@ pub(crate) mod etcd;
 pub mod faults;
 pub mod file;
 pub(crate) mod flags;
+pub(crate) mod memory;
 pub(crate) mod security;
 
 use std::collections::BTreeMap;
@@ -186,6 +187,8 @@ pub(crate) struct ServeConfig {
     #[command(flatten)]
     pub node: NodeConfig,
     #[command(flatten)]
+    pub memory: memory::MemoryConfig,
+    #[command(flatten)]
     pub monitoring: MonitoringConfig,
     #[command(flatten)]
     pub security: SecurityConfig,
@@ -237,8 +240,8 @@ impl ServeConfig {
             metrics_listen: None,
             no_metrics: false,
         };
-        let (join_lists, security, etcd, arguments, file, settings) = Default::default();
-        ServeConfig { join_lists, node: node.clone(), monitoring, security, etcd, arguments, file, settings }
+        let (join_lists, memory, security, etcd, arguments, file, settings) = Default::default();
+        ServeConfig { join_lists, node: node.clone(), memory, monitoring, security, etcd, arguments, file, settings }
     }
 
     /// The `--join` addresses in their given order, without duplicates.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use calamus_etcd::http::{Grpc, Http};
 use calamus_etcd::{Etcd, EtcdLayer, Host, MemberChange, Options, Refusal, status_of};
+use calamus_memory::Account;
 use calamus_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use calamus_proto::etcd::importpb::Accounts;
 use calamus_proto::v1::cluster_server::Cluster;
@@ -36,7 +37,7 @@ use crate::monitor::Monitor;
 use crate::seeding::SeedPreference;
 use crate::services::admission::{Admission, origin_of};
 use crate::services::auth::AuthService;
-use crate::services::bodies::RequestBody;
+use crate::services::bodies::{RequestBody, ResponseBody};
 use crate::services::cluster::ClusterService;
 use crate::services::limits::Limits;
 use crate::services::shortcut::Shortcut;
@@ -135,7 +136,7 @@ impl Pages {
     }
 
     /// The body counts against the limits of its address while it is read.
-    pub fn answer(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
+    pub fn answer(&self, mut request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
         let (origin, caller, http) = (origin_of(&request).1, Caller::default(), self.http.clone());
         let is_probe = matches!(request.uri().path(), "/health" | "/version");
         let ticket = match origin.proof {
@@ -144,9 +145,14 @@ impl Pages {
             }
             _ => self.limits.admit(origin, &caller, false).map_err(status_of),
         };
+        let account = Account::translated(self.limits.memory_client(origin, None), origin_of(&request).0.clone());
+        request.extensions_mut().insert(account.clone());
         async move {
             match ticket {
-                Ok(ticket) => http.answer(request.map(|body| Body::new(RequestBody { body, ticket, caller }))).await,
+                Ok(ticket) => {
+                    let request = request.map(|body| Body::new(RequestBody::of_json(body, ticket, account.clone())));
+                    http.answer(request).await.map(|body| Body::new(ResponseBody::of_json(body, account)))
+                }
                 Err(status) => calamus_etcd::http::error_page(&status),
             }
         }

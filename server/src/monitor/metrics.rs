@@ -34,6 +34,7 @@ impl Monitor {
         repair_metrics(&mut page, &status);
         self.backup_metrics(&mut page);
         self.client_metrics(&mut page);
+        self.memory.get().inspect(|memory| memory.add_metrics(&mut page));
         self.process_metrics(&mut page);
         page.finish()
     }

@@ -5,6 +5,7 @@
 //! metrics      the catalogue of metrics
 //! exposition   their text, for Prometheus and OpenMetrics
 //! activity     recent rates, long calls and frames, for the console and `calamus top`
+//! memory       the metrics of the memory budget
 //! process      what the kernel knows of this process
 //! ```
 //!
@@ -13,6 +14,7 @@
 mod activity;
 pub mod calls;
 pub mod exposition;
+pub mod memory;
 mod metrics;
 mod process;
 
@@ -44,6 +46,8 @@ pub struct Monitor {
     pub watches: Watches,
     /// Set if the node serves etcd's API.
     pub etcd: OnceLock<calamus_etcd::Etcd>,
+    /// Set if the node has a memory budget.
+    pub memory: OnceLock<memory::Memory>,
     pub calls: Arc<Calls>,
     /// Why the node is not ready, while it is not.
     pub not_ready: Arc<Mutex<Option<String>>>,
@@ -74,6 +78,7 @@ impl Monitor {
             runs,
             watches: Watches::new(node.clone()),
             etcd: OnceLock::new(),
+            memory: OnceLock::new(),
             calls: Arc::default(),
             not_ready: Arc::default(),
             settings: Mutex::default(),

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use calamus_etcd::Permit;
+use calamus_memory::Account;
 use calamus_proto::CLUSTER_METADATA;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::node::service::CertifiedName;
@@ -120,11 +121,20 @@ impl Gate {
         let ticket = (!is_peer).then(|| self.limits.admit(origin, &caller, call.is_stream)).transpose();
         let ticket = ticket.map_err(|error| of_txn_error(&caller.refuse(error)))?;
         let timer = self.calls.begin(call, caller.who(), origin.address);
-        Ok(Admitted { call, caller, ticket, timer, _in_flight: in_flight })
+        let account = match request.extensions().get::<Account>() {
+            // The JSON gateway has made this call.
+            Some(translated) => translated.clone(),
+            None if call.need == Need::Node => Account::default(),
+            None => Account::new(self.limits.memory_client(origin, ticket.as_deref()), connection.clone()),
+        };
+        Ok(Admitted { call, caller, ticket, account, timer, _in_flight: in_flight })
     }
 
     /// Gives the handler what it needs of the admission, and counts the bytes of the request.
     fn prepare(&self, mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
+        if admitted.account.is_limited() {
+            request.extensions_mut().insert(admitted.account.clone());
+        }
         if admitted.call.need == Need::Etcd {
             let from = client_address(origin_of(&request).1.address);
             let visit = Visit::new(&self.access, &admitted.caller, from, request.headers());
@@ -147,11 +157,13 @@ impl Gate {
             let meter = StreamMeter { calls: self.calls.clone(), from: origin_of(&request).1.address };
             request.extensions_mut().insert(meter);
         }
-        let Some(ticket) = &admitted.ticket else { return request };
-        if admitted.call.is_stream {
+        if admitted.call.need == Need::Node {
+            return request;
+        }
+        if let Some(ticket) = admitted.ticket.as_ref().filter(|_| admitted.call.is_stream) {
             request.extensions_mut().insert(ticket.clone());
         }
-        request.map(|body| Body::new(RequestBody { body, ticket: ticket.clone(), caller: admitted.caller.clone() }))
+        request.map(|body| Body::new(RequestBody::of_call(body, admitted)))
     }
 }
 

@@ -1,10 +1,11 @@
-//! The bodies of an admitted call. They count its bytes for the limits, and end a read whose right is taken away.
+//! The bodies of an admitted call. They count its bytes for the limits and the memory budget, and end a read whose right is taken away.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use calamus_memory::{Account, Outflow, OwnBody, Shortage};
 use calamus_proto::ERROR_DETAIL_METADATA;
 use calamus_proto::v1::ErrorDetail;
 use calamus_replication::error::{TxnError, reason};
@@ -16,10 +17,12 @@ use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
 use super::connections::InFlight;
+use super::incoming::Incoming;
 use super::limits::Ticket;
+use super::memory;
 use super::status::of_txn_error;
 use crate::access::Caller;
-use crate::access::calls::Call;
+use crate::access::calls::{Call, Need};
 use crate::monitor::calls::{CallTimer, Ending};
 
 /// What a call holds from its admission to the end of its answer.
@@ -28,13 +31,15 @@ pub struct Admitted {
     pub caller: Caller,
     /// `None` for a node.
     pub ticket: Option<Arc<Ticket>>,
+    /// It has no limit for a call between nodes.
+    pub account: Account,
     pub timer: Option<CallTimer>,
     pub _in_flight: InFlight,
 }
 
 impl Admitted {
     /// Takes over the handler's response. A call that has failed has its status in the headers.
-    pub fn answer(mut self, response: Response<Body>) -> Response<ResponseBody> {
+    pub fn answer(mut self, mut response: Response<Body>) -> Response<ResponseBody> {
         self.note_status(response.headers());
         if self.call.is_audited {
             match Status::from_header_map(response.headers()) {
@@ -42,7 +47,17 @@ impl Admitted {
                 status => self.finish(status),
             }
         }
-        response.map(|body| ResponseBody { body, admitted: Some(self), changed: None })
+        let mut is_counted = true;
+        if self.call.is_stream
+            && let Some(own) = response.extensions_mut().remove::<OwnBody>()
+        {
+            is_counted = !own.is_paced();
+            *response.body_mut() = own.into_body();
+        }
+        let account = std::mem::take(&mut self.account);
+        // The answer to a call of the JSON gateway is counted when it leaves the node, as JSON.
+        let outflow = if is_counted && !account.is_translated() { Outflow::new(account) } else { Outflow::default() };
+        response.map(|body| ResponseBody { body, outflow, admitted: Some(self), changed: None })
     }
 
     /// Tells the timer how the call has ended, if these headers or trailers say so.
@@ -59,14 +74,22 @@ impl Admitted {
             .finish(status.filter(|status| status.code() != Code::Ok).map(error_of).as_ref().map_or(Ok(()), Err));
     }
 
-    /// Checks a message that is about to be sent.
-    fn pass(&self, message: Bytes) -> Result<Bytes, TxnError> {
+    /// Checks and counts a message that is about to be sent, and returns its first slice.
+    fn pass(&self, message: Bytes, outflow: &mut Outflow) -> Result<Bytes, Status> {
         if self.call.is_read {
-            self.caller.check_again()?;
+            self.caller.check_again().map_err(|error| of_txn_error(&error))?;
         }
-        let Some(ticket) = &self.ticket else { return Ok(message) };
-        // The answer to a write must not be lost.
-        ticket.send(message, self.call.is_read).map_err(|error| self.caller.refuse(error))
+        // The answer to a write must not be lost, and a stream goes at its client's pace.
+        let may_refuse = self.call.is_read && !self.call.is_stream;
+        outflow.begin(message, may_refuse).map_err(|shortage| refusal(shortage, Some(self.call), &self.caller))
+    }
+}
+
+/// The status for a call that gets no memory. `call` is `None` for a request of etcd's API over HTTP.
+fn refusal(shortage: Shortage, call: Option<&Call>, caller: &Caller) -> Status {
+    match call {
+        Some(call) if call.need != Need::Etcd => of_txn_error(&caller.refuse(memory::error_of(shortage))),
+        _ => calamus_etcd::status_of_shortage(shortage, call.is_some_and(|call| call.is_read)),
     }
 }
 
@@ -84,11 +107,28 @@ fn error_of(status: Status) -> TxnError {
     detail.map_or_else(|| TxnError::invalid(reason::OTHER, ""), TxnError::from_detail)
 }
 
-/// Fails as soon as its client has too many bytes waiting, or if the caller has held it back until its right was gone.
+/// Fails as soon as its client has too many bytes waiting, if the node has no memory for it, or if the caller has held it
+/// back until its right was gone.
 pub struct RequestBody {
-    pub body: Body,
-    pub ticket: Arc<Ticket>,
-    pub caller: Caller,
+    body: Body,
+    /// `None` for a request of etcd's API over HTTP.
+    call: Option<&'static Call>,
+    ticket: Option<Arc<Ticket>>,
+    caller: Caller,
+    incoming: Incoming,
+}
+
+impl RequestBody {
+    pub fn of_call(body: Body, admitted: &Admitted) -> RequestBody {
+        let Admitted { call, caller, ticket, account, .. } = admitted;
+        let incoming = Incoming::of_call(account.clone(), call.path);
+        RequestBody { body, call: Some(call), ticket: ticket.clone(), caller: caller.clone(), incoming }
+    }
+
+    pub fn of_json(body: Body, ticket: Arc<Ticket>, account: Account) -> RequestBody {
+        let incoming = Incoming::of_json(account);
+        RequestBody { body, call: None, ticket: Some(ticket), caller: Caller::default(), incoming }
+    }
 }
 
 impl HttpBody for RequestBody {
@@ -96,18 +136,28 @@ impl HttpBody for RequestBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)?);
-        if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
-            self.ticket.receive(data.len()).map_err(|error| of_txn_error(&self.caller.refuse(error)))?;
+        if !self.incoming.has_data() {
+            let polled = Pin::new(&mut self.body).poll_frame(cx)?;
+            self.incoming.set_starved(polled.is_pending());
+            match ready!(polled).map(Frame::into_data) {
+                Some(Ok(data)) => self.incoming.push(data),
+                end => {
+                    self.incoming.finish();
+                    self.caller.check_privilege().map_err(|error| of_txn_error(&error))?;
+                    return Poll::Ready(end.and_then(Result::err).map(Ok));
+                }
+            }
         }
-        if frame.as_ref().is_none_or(Frame::is_trailers) {
-            self.caller.check_privilege().map_err(|error| of_txn_error(&error))?;
+        let data =
+            ready!(self.incoming.poll_data(cx)).map_err(|shortage| refusal(shortage, self.call, &self.caller))?;
+        if let Some(ticket) = &self.ticket {
+            ticket.receive(data.len()).map_err(|error| of_txn_error(&self.caller.refuse(error)))?;
         }
-        Poll::Ready(frame.map(Ok))
+        Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        !self.incoming.has_data() && self.body.is_end_stream()
     }
 }
 
@@ -115,6 +165,7 @@ impl HttpBody for RequestBody {
 #[derive(Default)]
 pub struct ResponseBody {
     body: Body,
+    outflow: Outflow,
     admitted: Option<Admitted>,
     changed: Option<Pin<Box<OwnedNotified>>>,
 }
@@ -125,18 +176,31 @@ impl From<Body> for ResponseBody {
     }
 }
 
+impl ResponseBody {
+    /// The body of an answer in JSON.
+    pub fn of_json(body: Body, account: Account) -> ResponseBody {
+        ResponseBody { body, outflow: Outflow::new(account), ..ResponseBody::default() }
+    }
+}
+
 impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { body, admitted, changed } = self.get_mut();
+        let Self { body, outflow, admitted, changed } = self.get_mut();
+        if let Some(slice) = outflow.next_slice() {
+            return Poll::Ready(Some(Ok(Frame::data(slice))));
+        }
         let polled = Pin::new(&mut *body).poll_frame(cx)?;
-        let Some(admitted) = admitted else { return polled.map(|frame| frame.map(Ok)) };
-        // A data frame holds whole messages, so trailers may follow any of them.
+        let Some(admitted) = admitted else {
+            let count = |data| outflow.begin(data, false).expect("it may not be refused");
+            return Poll::Ready(ready!(polled).map(|frame| Ok(frame.map_data(count))));
+        };
+        // Trailers may follow any data frame. Only those of etcd's watches hold parts of messages, and its clients resume.
         let passed = match polled {
             Poll::Ready(Some(frame)) => match frame.into_data() {
-                Ok(message) => admitted.pass(message).map(|message| Poll::Ready(Some(Ok(Frame::data(message))))),
+                Ok(message) => admitted.pass(message, outflow).map(|slice| Poll::Ready(Some(Ok(Frame::data(slice))))),
                 Err(trailers) => {
                     trailers.trailers_ref().inspect(|trailers| admitted.note_status(trailers));
                     if admitted.call.is_audited {
@@ -147,24 +211,26 @@ impl HttpBody for ResponseBody {
             },
             Poll::Ready(None) => Ok(Poll::Ready(None)),
             Poll::Pending if admitted.call.is_read && admitted.call.is_stream => {
-                admitted.caller.poll_again(changed, cx).map(|()| Poll::Pending)
+                let checked = admitted.caller.poll_again(changed, cx);
+                checked.map(|()| Poll::Pending).map_err(|error| of_txn_error(&error))
             }
             Poll::Pending => Ok(Poll::Pending),
         };
-        passed.unwrap_or_else(|error| {
+        passed.unwrap_or_else(|status| {
             *body = Body::empty();
             let mut trailers = HeaderMap::new();
-            let added = of_txn_error(&error).add_header(&mut trailers);
+            let added = status.add_header(&mut trailers);
             admitted.note_status(&trailers);
             Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
         })
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.outflow.rest_bytes() == 0 && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let (hint, rest) = (self.body.size_hint(), self.outflow.rest_bytes() as u64);
+        hint.exact().map_or_else(SizeHint::new, |bytes| SizeHint::with_exact(bytes + rest))
     }
 }

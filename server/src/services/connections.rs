@@ -264,6 +264,11 @@ impl Connection {
         self.close();
     }
 
+    /// Writes check this too, because a connection whose client does not read may never read again itself.
+    fn check_not_cut(&self) -> io::Result<()> {
+        if self.is_cut.load(Ordering::Acquire) { Err(ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    }
+
     /// Whether this connection still exceeds the capacity, because too few others have closed since it arrived.
     pub fn is_over_capacity(&self) -> bool {
         self.over_capacity
@@ -304,9 +309,7 @@ impl Connected for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.connection.is_cut.load(Ordering::Acquire) {
-            return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
-        }
+        self.connection.check_not_cut()?;
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_pending() {
             self.connection.reader.register(cx.waker());
@@ -320,6 +323,7 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.connection.check_not_cut()?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -328,6 +332,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.connection.check_not_cut()?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
     }
 

@@ -2,43 +2,63 @@
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
+use calamus_memory::Account;
 use calamus_proto::v1::{Consistency, Entry, GetRequest, GetResponse};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
+use prost::Message;
 
 use super::kv::consistency;
+use super::memory::{error_of, memory_of};
 use super::{read_pool, scan};
 
 /// The largest value that is copied on the worker thread of the call. Larger values may need disk reads and go to the
 /// read pool, because the workers also run the consensus, whose heartbeats must not wait for the disk.
 pub const INLINE_BYTES: usize = 64 << 10;
 
-/// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `memory` without holding a snapshot.
-pub async fn run(node: &Node, request: GetRequest, memory: impl Future) -> Result<GetResponse, TxnError> {
+/// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `turn` and then the memory, without a snapshot.
+pub async fn run(
+    node: &Node,
+    account: &Account,
+    request: GetRequest,
+    turn: impl Future,
+) -> Result<GetResponse, TxnError> {
     let GetRequest { tree, key, at_least, .. } = request;
     let consistency = consistency(request.consistency)?;
     scan::check_tree_name(&tree)?;
     scan::check_key(&key)?;
     let (txn, mut point) = node.read_at_least(consistency, at_least.unwrap_or_default()).await?;
-    if let Lookup::Copied(entry) = find(txn, &tree, &key, INLINE_BYTES)? {
-        return Ok(GetResponse { entry, read_point: Some(point) });
-    }
-    memory.await;
-    if consistency == Consistency::Local {
-        point = node.local_point();
-    }
-    // A later snapshot includes all that the first one did, so it needs no second quorum round.
-    let txn = node.engine().read();
-    point.txn_id = txn.txn_id().0;
-    match Box::pin(read_pool::run(move || find(txn, &tree, &key, usize::MAX))).await?? {
-        Lookup::Copied(entry) => Ok(GetResponse { entry, read_point: Some(point) }),
-        Lookup::TooLarge => unreachable!("there is no size limit"),
+    let mut value_bytes = match find(txn, &tree, &key, INLINE_BYTES)? {
+        Lookup::Copied(entry) => return Ok(GetResponse { entry, read_point: Some(point) }),
+        Lookup::TooLarge(bytes) => bytes,
+    };
+    turn.await;
+    loop {
+        // The value may grow while the call waits.
+        let max_bytes = value_bytes + value_bytes / 8;
+        let memory = account.reserve_at_most(memory_of(1, max_bytes)).await.map_err(error_of)?;
+        if consistency == Consistency::Local {
+            point = node.local_point();
+        }
+        // A later snapshot includes all that the first one did, so it needs no second quorum round.
+        let txn = node.engine().read();
+        point.txn_id = txn.txn_id().0;
+        let (tree, key) = (tree.clone(), key.clone());
+        match Box::pin(read_pool::run(move || find(txn, &tree, &key, max_bytes))).await?? {
+            Lookup::Copied(entry) => {
+                let answer = GetResponse { entry, read_point: Some(point) };
+                account.queue(memory, || answer.encoded_len());
+                return Ok(answer);
+            }
+            Lookup::TooLarge(bytes) => value_bytes = bytes,
+        }
     }
 }
 
 enum Lookup {
     Copied(Option<Entry>),
-    TooLarge,
+    /// With the size of the value, in bytes.
+    TooLarge(usize),
 }
 
 /// Copies an entry of at most `max_bytes`, and drops the snapshot.
@@ -47,7 +67,7 @@ fn find(txn: ReadTxn, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Looku
         return scan::check_tree_exists(&txn, tree).map(|()| Lookup::Copied(None));
     };
     if found.value.len() > max_bytes {
-        return Ok(Lookup::TooLarge);
+        return Ok(Lookup::TooLarge(found.value.len()));
     }
     let value = calamus_etcd::value_of(tree, found.value.to_vec().map_err(scan::read_failed)?.into());
     Ok(Lookup::Copied(Some(Entry { key: key.clone(), value, version: found.version.0 })))
@@ -74,7 +94,7 @@ mod tests {
             matches!(lookup("small", INLINE_BYTES), Lookup::Copied(Some(entry)) if entry.value.len() == INLINE_BYTES)
         );
         assert!(matches!(lookup("none", INLINE_BYTES), Lookup::Copied(None)));
-        assert!(matches!(lookup("large", INLINE_BYTES), Lookup::TooLarge));
+        assert!(matches!(lookup("large", INLINE_BYTES), Lookup::TooLarge(_)));
         let Lookup::Copied(Some(copied)) = lookup("large", usize::MAX) else { panic!("the value was not copied") };
         assert!(copied.value == vec![2; INLINE_BYTES + 1] && copied.version == 1);
     }

@@ -1,5 +1,6 @@
 //! `calamus.v1.Kv`: transactions and reads, on any node.
 
+use calamus_memory::Account;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_server::{Kv, KvServer};
 use calamus_proto::v1::{
@@ -10,10 +11,11 @@ use calamus_proto::v1::{
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
+use prost::Message;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{get, permitted, read_pool, scan, txn_stream};
+use super::{get, memory, permitted, read_pool, scan, txn_stream};
 use crate::access::Caller;
 use crate::access::rights::{Action, Rights};
 use crate::config::faults;
@@ -42,11 +44,13 @@ pub fn consistency(number: i32) -> Result<Consistency, TxnError> {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
-        reply(permitted::txn(&self.node, &Caller::of(&request), request.into_inner()).await)
+        reply(run_txn(&self.node, &Caller::of(&request), &Account::of(&request), request.into_inner()).await)
     }
 
     async fn txn_stream(&self, request: Request<Streaming<TxnStreamRequest>>) -> Reply<BoxStream<TxnStreamResponse>> {
-        reply(Ok(txn_stream::start(self.node.clone(), request)))
+        let account = Account::of(&request);
+        let answers = txn_stream::start(self.node.clone(), request);
+        Ok(memory::respond(&account, answers).map(|answers| Box::pin(answers) as _))
     }
 
     async fn open_session(&self, request: Request<OpenSessionRequest>) -> Reply<OpenSessionResponse> {
@@ -67,14 +71,16 @@ impl Kv for KvService {
             let (tree, key) = (tree.clone(), key.clone());
             move |rights: &Rights| rights.key(Action::Read, &tree, &key)
         })?;
-        reply(get::run(&self.node, request.into_inner(), std::future::ready(())).await)
+        reply(get::run(&self.node, &Account::of(&request), request.into_inner(), std::future::ready(())).await)
     }
 
     type ScanStream = scan::ScanStream;
 
     async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
         require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
-        reply(scan::start(&self.node, request.into_inner()).await)
+        let account = Account::of(&request);
+        let started = scan::start(&self.node, &account, request.into_inner()).await;
+        started.map(|chunks| memory::respond(&account, chunks)).map_err(|error| of_txn_error(&error))
     }
 
     async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
@@ -89,6 +95,19 @@ impl Kv for KvService {
     async fn describe_trees(&self, request: Request<DescribeTreesRequest>) -> Reply<DescribeTreesResponse> {
         reply(self.trees(&Caller::of(&request), request.into_inner().list.unwrap_or_default()).await)
     }
+}
+
+/// Runs a transaction once there is memory for its answer.
+pub async fn run_txn(
+    node: &Node,
+    caller: &Caller,
+    account: &Account,
+    txn: TxnRequest,
+) -> Result<TxnResponse, TxnError> {
+    let memory = memory::reserve_for_txn(node, account, &txn).await?;
+    let answer = permitted::txn(node, caller, txn).await?;
+    account.queue(memory, || answer.encoded_len());
+    Ok(answer)
 }
 
 pub type Reply<T> = Result<Response<T>, Status>;

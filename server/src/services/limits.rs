@@ -1,28 +1,32 @@
 //! The limits on one client. Connections count by address; calls, streams and bytes by user, or else by address.
 //!
-//! A refusal changes nothing and may be retried.
+//! A refusal changes nothing and may be retried. The memory of answers is counted by `calamus_memory`, for each client and
+//! for the whole node.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use calamus_memory::{Budget, Client};
 use calamus_replication::error::{TxnError, reason};
 use parking_lot::Mutex;
 
 use super::handshake::Origin;
 use crate::access::Caller;
 use crate::access::caller::Who;
+use crate::config::ServeConfig;
 use crate::config::security::ClientLimits;
+use crate::monitor::Monitor;
+use crate::monitor::memory::Memory;
 
 /// This many connections beyond the limit are still told why they are refused, or may turn out to be a peer's.
 const SURPLUS_CONNECTIONS: usize = 64;
-/// Smaller answers are bounded by the number of calls.
-const COUNTED_ANSWER_BYTES: usize = 16 << 10;
+/// The answers of a client may take this many times `--client-mib`.
 const ANSWER_FACTOR: usize = 4;
 /// The unread HTTP pages of one address. A browser asks for about twenty at once.
 const PAGES: usize = 64;
@@ -34,11 +38,17 @@ pub struct Usage {
     calls: AtomicUsize,
     streams: AtomicUsize,
     request_bytes: AtomicUsize,
-    answer_bytes: AtomicUsize,
+    /// Set by the first call.
+    memory: OnceLock<Arc<Client>>,
     pages: AtomicUsize,
 }
 
 impl Usage {
+    /// Whether anything but the table refers to it. Unread answers outlive their calls.
+    fn is_in_use(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) > 1 || self.memory.get().is_some_and(|client| Arc::strong_count(client) > 1)
+    }
+
     /// Counts a request for an HTTP page; `None` if this address has too many unread.
     pub fn begin_page(self: &Arc<Self>) -> Option<PageTicket> {
         let (before, ticket) = (self.pages.fetch_add(1, Relaxed), PageTicket(self.clone()));
@@ -75,7 +85,7 @@ impl<K: Hash + Eq> Clients<K> {
             return usage.clone();
         }
         if all.len() >= *sweep_at {
-            all.retain(|_, usage| Arc::strong_count(usage) > 1);
+            all.retain(|_, usage| usage.is_in_use());
             *sweep_at = 2 * all.len() + 64;
         }
         all.entry(key.to_owned()).or_default().clone()
@@ -84,6 +94,7 @@ impl<K: Hash + Eq> Clients<K> {
 
 pub struct Limits {
     pub config: ClientLimits,
+    budget: Arc<Budget>,
     addresses: Clients<IpAddr>,
     users: Clients<String>,
 }
@@ -108,8 +119,23 @@ fn reached(what: std::fmt::Arguments<'_>, flag: &str) -> TxnError {
 }
 
 impl Limits {
-    pub fn new(config: ClientLimits) -> Arc<Limits> {
-        Arc::new(Limits { config, addresses: Clients(Mutex::default()), users: Clients(Mutex::default()) })
+    /// Starts the node's budget for calls, and shows it to the monitor.
+    pub fn new(config: &ServeConfig, monitor: &Monitor) -> Arc<Limits> {
+        let limits = config.security.limits;
+        let client_answer_bytes = (ANSWER_FACTOR * limits.client_mib as usize) << 20;
+        let budget = Budget::new(config.call_memory_bytes(), client_answer_bytes);
+        budget.start();
+        let memory_mib = config.memory.memory_mib;
+        monitor.memory.get_or_init(|| Memory { budget_bytes: u64::from(memory_mib) << 20, calls: budget.clone() });
+        tracing::info!(memory_mib, versions_mib = config.versions_mib, client_mib = limits.client_mib, "memory budget");
+        let (addresses, users) = (Clients(Mutex::default()), Clients(Mutex::default()));
+        Arc::new(Limits { config: limits, budget, addresses, users })
+    }
+
+    /// The client whose share of the memory a call uses. A call without a ticket counts for its address.
+    pub fn memory_client(&self, origin: &Origin, ticket: Option<&Ticket>) -> Arc<Client> {
+        let usage = ticket.map_or(&origin.usage, |ticket| &ticket.usage);
+        usage.memory.get_or_init(|| self.budget.client()).clone()
     }
 
     /// Counts a new connection; `None` if it must be closed at once.
@@ -188,32 +214,13 @@ impl Ticket {
         self.usage.request_bytes.fetch_sub(bytes, Relaxed);
     }
 
+    /// Large answers wait for their memory instead. So this fails only for a client that leaves many small ones unread.
     fn check_answers(&self) -> Result<(), TxnError> {
-        let limit_mib = ANSWER_FACTOR * self.limit_mib;
-        if self.usage.answer_bytes.load(Relaxed) < limit_mib << 20 {
+        if !self.usage.memory.get().is_some_and(|client| client.is_overdrawn()) {
             return Ok(());
         }
+        let limit_mib = ANSWER_FACTOR * self.limit_mib;
         Err(reached(format_args!("this client has not read {limit_mib} MiB of answers"), "four times --client-mib"))
-    }
-
-    /// Counts an answer until the result is dropped.
-    pub fn hold(&self, bytes: usize, may_refuse: bool) -> Result<Option<HeldAnswer>, TxnError> {
-        if bytes < COUNTED_ANSWER_BYTES {
-            return Ok(None);
-        }
-        if may_refuse {
-            self.check_answers()?;
-        }
-        self.usage.answer_bytes.fetch_add(bytes, Relaxed);
-        Ok(Some(HeldAnswer { bytes, usage: self.usage.clone() }))
-    }
-
-    /// Counts a message until the transport drops it, which may be long after the call has ended.
-    pub fn send(&self, message: Bytes, may_refuse: bool) -> Result<Bytes, TxnError> {
-        Ok(match self.hold(message.len(), may_refuse)? {
-            Some(held) => Bytes::from_owner(Unsent { message, _held: held }),
-            None => message,
-        })
     }
 }
 
@@ -224,24 +231,13 @@ impl Drop for Ticket {
     }
 }
 
-pub struct HeldAnswer {
-    bytes: usize,
-    usage: Arc<Usage>,
-}
-
-struct Unsent<T> {
+struct Unsent {
     message: Bytes,
-    _held: T,
+    _held: PageTicket,
 }
 
-impl<T> AsRef<[u8]> for Unsent<T> {
+impl AsRef<[u8]> for Unsent {
     fn as_ref(&self) -> &[u8] {
         &self.message
-    }
-}
-
-impl Drop for HeldAnswer {
-    fn drop(&mut self) {
-        self.usage.answer_bytes.fetch_sub(self.bytes, Relaxed);
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Values`, `Leases`, `Watch` and `Backup` to 4 MiB. The transport
 //!   rejects a longer message before reading it.
+//! - A call reserves the memory of a large answer before it builds it: see `memory.rs` and the crate `calamus_memory`.
 //! - Health is SERVING only while the node is ready and reaches a quorum.
 //! - No reference to a mapped page is held across an await: responses are copied first.
 //!
@@ -33,9 +34,11 @@ pub(crate) mod connections;
 mod get;
 pub(crate) mod handshake;
 mod health;
+pub(crate) mod incoming;
 mod kv;
 mod leases;
 pub(crate) mod limits;
+pub(crate) mod memory;
 mod monitor;
 mod permitted;
 mod ranges;

@@ -3,25 +3,29 @@
 //! A task in the read pool takes the snapshot, copies one chunk and returns the snapshot. Only the last key is kept
 //! between chunks, so no reference to a mapped page is held across an await.
 //!
-//! The channel holds one chunk, so a slow client occupies its snapshot and up to two chunks, but no thread. If it holds
-//! the snapshot too long, the engine expires it and the stream ends with an error.
+//! A chunk is copied only when the transport has taken the one before, and the node has memory for it. So a slow client
+//! occupies its snapshot and one or two chunks, but no thread. If it holds the snapshot too long, the engine expires it and
+//! the stream ends with an error.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::{Cursor, ReadError};
+use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::v1::{Entry, Range, ReadPoint, ScanRequest, ScanResponse};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::execute::validate::{self, Limits};
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::get::INLINE_BYTES;
 use super::kv::consistency;
+use super::memory::memory_of;
 use super::read_pool;
 use crate::services::status::of_txn_error;
 
@@ -32,14 +36,14 @@ const INLINE_ENTRIES: u64 = 32;
 /// How often a scan with a stalled client checks whether its snapshot has expired. The engine waits until an expired
 /// snapshot is dropped.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The size charged per entry in addition to its key and value.
-const ENTRY_OVERHEAD_BYTES: usize = 16;
+/// The size charged per entry in addition to its key and value. Twice a chunk's size is then its memory.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The response stream of a scan.
 pub type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
 /// Opens a snapshot and starts a scan that copies chunks as fast as the client consumes them.
-pub async fn start(node: &Node, request: ScanRequest) -> Result<ScanStream, TxnError> {
+pub async fn start(node: &Node, account: &Account, request: ScanRequest) -> Result<ScanStream, TxnError> {
     let consistency = consistency(request.consistency)?;
     check_tree_name(&request.tree)?;
     let seen = request.at_least.unwrap_or_default();
@@ -49,8 +53,7 @@ pub async fn start(node: &Node, request: ScanRequest) -> Result<ScanStream, TxnE
     let (sender, receiver) = mpsc::channel(1);
     let mut read_point = Some(read_point);
     if scan.left.is_some_and(|left| left <= INLINE_ENTRIES) {
-        let small = ChunkLimit { max_bytes: INLINE_BYTES, larger_alone: false };
-        let entries = scan.next_chunk(&txn, small).map_err(read_failed)?;
+        let entries = scan.next_chunk(&txn, INLINE_BYTES).map_err(read_failed)?;
         // An empty chunk in an unfinished scan means that the first entry is too large to copy here.
         if scan.done || !entries.is_empty() {
             let first = ScanResponse { entries, read_point: read_point.take() };
@@ -58,7 +61,7 @@ pub async fn start(node: &Node, request: ScanRequest) -> Result<ScanStream, TxnE
         }
     }
     if !scan.done {
-        tokio::spawn(produce(scan, txn, read_point, sender));
+        tokio::spawn(produce(scan, txn, read_point, account.clone(), sender));
     }
     Ok(ReceiverStream::new(receiver))
 }
@@ -68,32 +71,63 @@ async fn produce(
     mut scan: Scan,
     mut txn: ReadTxn,
     mut read_point: Option<ReadPoint>,
+    account: Account,
     sender: mpsc::Sender<Result<ScanResponse, Status>>,
 ) {
-    let last = loop {
-        let copied = read_pool::run(move || (scan.next_chunk(&txn, CHUNK), scan, txn));
-        let entries;
-        (entries, scan, txn) = match copied.await {
-            Ok(copied) => copied,
+    let error = loop {
+        let turn = async {
+            let place = sender.reserve().await.ok()?;
+            account.taken().await;
+            Some((place, chunk_memory(&account, scan.next_bytes, read_point.is_some()).await))
+        };
+        let (place, (mut memory, max_bytes)) = tokio::select! {
+            biased;
+            Some(turn) = turn => turn,
+            () = sender.closed() => return,
+            () = until_expired(&txn) => break read_failed(ReadError::Expired),
+        };
+        let copied = read_pool::run(move || {
+            let entries = scan.next_chunk(&txn, max_bytes);
+            (entries, scan, txn)
+        });
+        let entries = match copied.await {
+            Ok((Ok(entries), copier, snapshot)) => {
+                (scan, txn) = (copier, snapshot);
+                entries
+            }
+            Ok((Err(error), ..)) => return place.send(Err(of_txn_error(&read_failed(error)))),
             // The copy panicked. Send an error, so that the client does not mistake the range for complete.
-            Err(error) => break Err(error),
+            Err(error) => return place.send(Err(of_txn_error(&error))),
         };
-        let last = match entries.map(|entries| ScanResponse { entries, read_point: read_point.take() }) {
-            Ok(message) if !scan.done => tokio::select! {
-                permit = sender.reserve() => {
-                    let Ok(permit) = permit else { return };
-                    permit.send(Ok(message));
-                    continue;
-                }
-                () = until_expired(&txn) => Err(ReadError::Expired),
-            },
-            last => last,
-        };
-        // Release the snapshot before waiting for the client to take the last message.
-        drop(txn);
-        break last.map_err(read_failed);
+        if entries.is_empty() && !scan.done {
+            continue;
+        }
+        let message = ScanResponse { entries, read_point: read_point.take() };
+        let encoded_bytes = message.encoded_len();
+        memory.shrink(memory_of(message.entries.len(), encoded_bytes));
+        account.queue(memory, || encoded_bytes);
+        place.send(Ok(message));
+        if scan.done {
+            return;
+        }
     };
-    let _ = sender.send(last.map_err(|error| of_txn_error(&error))).await;
+    // Release the snapshot before waiting for the client to take the last message.
+    drop(txn);
+    let _ = sender.send(Err(of_txn_error(&error))).await;
+}
+
+/// Returns the memory of the next chunk, and the chunk's size in bytes. A short scan need not wait: its first chunk is
+/// small if the memory is not there.
+async fn chunk_memory(account: &Account, next_bytes: usize, is_first: bool) -> (Reservation, usize) {
+    let max_bytes = CHUNK_BYTES.max(next_bytes);
+    let mut memory = Reservation::default();
+    if account.try_cover(&mut memory, 2 * max_bytes) {
+        return (memory, max_bytes);
+    }
+    if is_first && 2 * next_bytes <= FREE_BYTES {
+        return (memory, FREE_BYTES / 2);
+    }
+    (account.wait_for(2 * max_bytes).await, max_bytes)
 }
 
 async fn until_expired(txn: &ReadTxn) {
@@ -101,18 +135,6 @@ async fn until_expired(txn: &ReadTxn) {
         tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
     }
 }
-
-/// The size limit of a chunk.
-#[derive(Clone, Copy)]
-struct ChunkLimit {
-    /// Counts keys, values and overhead.
-    max_bytes: usize,
-    /// Whether a larger entry forms a chunk of its own. Otherwise it is left for the next chunk.
-    larger_alone: bool,
-}
-
-/// The limit for chunks that are copied in the read pool.
-const CHUNK: ChunkLimit = ChunkLimit { max_bytes: CHUNK_BYTES, larger_alone: true };
 
 /// The state of a scan between chunks.
 struct Scan {
@@ -124,6 +146,8 @@ struct Scan {
     left: Option<u64>,
     /// The last key returned.
     last: Option<Bytes>,
+    /// The size of the entry at which the last chunk stopped.
+    next_bytes: usize,
     done: bool,
 }
 
@@ -131,11 +155,20 @@ impl Scan {
     fn new(request: ScanRequest) -> Result<Scan, TxnError> {
         let range = check_range(request.range.as_ref(), "the range to scan")?;
         let ScanRequest { tree, reverse, keys_only, limit, .. } = request;
-        Ok(Scan { tree, range, reverse, keys_only, left: (limit > 0).then_some(limit), last: None, done: false })
+        Ok(Scan {
+            tree,
+            range,
+            reverse,
+            keys_only,
+            left: (limit > 0).then_some(limit),
+            last: None,
+            next_bytes: 0,
+            done: false,
+        })
     }
 
-    /// Copies the next chunk, and sets `done` if it is the last.
-    fn next_chunk(&mut self, txn: &ReadTxn, chunk: ChunkLimit) -> Result<Vec<Entry>, ReadError> {
+    /// Copies the next chunk, and sets `done` if it is the last. It is empty if the next entry exceeds `max_bytes`.
+    fn next_chunk(&mut self, txn: &ReadTxn, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         self.done = true;
@@ -144,7 +177,8 @@ impl Scan {
         while at_entry && self.range.contains(cursor.key()) && self.left != Some(0) {
             let value_bytes = if self.keys_only { 0 } else { cursor.value().len() };
             let size = cursor.key().len() + value_bytes + ENTRY_OVERHEAD_BYTES;
-            if bytes + size > chunk.max_bytes && (bytes > 0 || !chunk.larger_alone) {
+            if bytes + size > max_bytes {
+                self.next_bytes = size;
                 self.done = false;
                 break;
             }
@@ -250,16 +284,15 @@ mod tests {
 
     #[test]
     fn the_inline_chunk_stops_before_a_large_entry() {
-        let small = ChunkLimit { max_bytes: INLINE_BYTES, larger_alone: false };
         for (lengths, at_once) in [([10, INLINE_BYTES, 10], 1), ([INLINE_BYTES, 10, 10], 0), ([10, 20, 30], 3)] {
             let temp = tempfile::tempdir().unwrap();
             let txn = database(temp.path(), &lengths).read();
             let request = ScanRequest { tree: "t".to_owned(), limit: 3, ..ScanRequest::default() };
             let mut scan = Scan::new(request).unwrap();
-            assert_eq!(scan.next_chunk(&txn, small).unwrap().len(), at_once, "{lengths:?}");
+            assert_eq!(scan.next_chunk(&txn, INLINE_BYTES).unwrap().len(), at_once, "{lengths:?}");
             assert_eq!(scan.done, at_once == 3, "{lengths:?}");
             if !scan.done {
-                let rest = scan.next_chunk(&txn, CHUNK).unwrap();
+                let rest = scan.next_chunk(&txn, CHUNK_BYTES).unwrap();
                 let found: Vec<usize> = rest.iter().map(|entry| entry.value.len()).collect();
                 assert_eq!(found, lengths[at_once..]);
                 assert!(scan.done);

@@ -5,7 +5,8 @@
 //! - **A client that does not read** stops only its own stream. A task drives the started calls to their end, so none
 //!   keeps a snapshot or a place in a shared queue.
 //! - **Memory.** A call keeps its slots until the transport takes its answer. Without a free slot no call starts, and
-//!   the node reads no further message. HTTP/2 flow control then stops the client.
+//!   the node reads no further message. HTTP/2 flow control then stops the client. Large requests and answers also wait
+//!   for the node's budget.
 //! - **Rights** and the client's limits are checked for each call. A refusal leaves the stream open.
 //! - **A bad message** ends the stream, but only after all earlier calls are answered.
 
@@ -13,6 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use calamus_memory::{Account, Reservation};
 use calamus_proto::STREAM_SLOTS;
 use calamus_proto::v1::{
     GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse, stream_answer, stream_call,
@@ -24,11 +26,10 @@ use futures::stream::FuturesUnordered;
 use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::limits::{HeldAnswer, Ticket};
-use super::{get, permitted, status};
+use super::limits::Ticket;
+use super::{get, kv, status};
 use crate::access::Caller;
 use crate::access::calls::Call;
 use crate::access::rights::{Action, Rights};
@@ -43,9 +44,12 @@ const LARGE_VALUES: usize = 8;
 const YIELD_EVERY: usize = 128;
 
 /// Starts the task that serves a stream, and returns its answers.
-pub fn start(node: Node, request: Request<Streaming<TxnStreamRequest>>) -> BoxStream<TxnStreamResponse> {
+pub fn start(
+    node: Node,
+    request: Request<Streaming<TxnStreamRequest>>,
+) -> ReceiverStream<Result<TxnStreamResponse, Status>> {
     let (ticket, meter) = (request.extensions().get().cloned(), request.extensions().get().cloned());
-    let owner = StreamOwner { caller: Caller::of(&request), ticket, meter };
+    let owner = StreamOwner { caller: Caller::of(&request), account: Account::of(&request), ticket, meter };
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         tokio::select! {
@@ -57,12 +61,13 @@ pub fn start(node: Node, request: Request<Streaming<TxnStreamRequest>>) -> BoxSt
             }
         }
     });
-    Box::pin(ReceiverStream::new(stream))
+    ReceiverStream::new(stream)
 }
 
 /// The client of a stream, as the admission has seen it.
 struct StreamOwner {
     caller: Caller,
+    account: Account,
     ticket: Option<Arc<Ticket>>,
     meter: Option<StreamMeter>,
 }
@@ -108,7 +113,10 @@ async fn serve(
                 Ok(Some(message)) if message.calls.len() > STREAM_SLOTS => end = Some(Err(too_many(message.calls.len()))),
                 Ok(Some(message)) => {
                     let arrived = owner.meter.as_ref().and_then(|meter| meter.calls.now());
-                    let wait = |call: StreamCall| WaitingCall { bytes: call.encoded_len(), call, arrived, refusal: None };
+                    let memory = Some(owner.account.take_requests()).filter(|memory| !memory.is_empty()).map(Arc::from);
+                    let wait = |call: StreamCall| {
+                        WaitingCall { bytes: call.encoded_len(), call, arrived, refusal: None, memory: memory.clone() }
+                    };
                     waiting = message.calls.into_iter().map(wait).collect();
                     unanswered_bytes += waiting.iter().map(|call| call.bytes).sum::<usize>();
                     if let Some(Err(error)) = ticket.map(|ticket| ticket.keep(unanswered_bytes)) {
@@ -130,6 +138,8 @@ struct WaitingCall {
     arrived: Option<Instant>,
     /// The limit that its client had reached when it arrived.
     refusal: Option<Arc<TxnError>>,
+    /// The memory of its message, which all calls of that message share.
+    memory: Option<Arc<[Reservation]>>,
 }
 
 /// An answer that waits for the transport, with the resources that its call still holds.
@@ -139,42 +149,33 @@ struct FinishedCall<'a> {
     /// The size of its request.
     bytes: usize,
     _large_value: Option<SemaphorePermit<'a>>,
-    _held: Option<HeldAnswer>,
+    _request_memory: Option<Arc<[Reservation]>>,
 }
 
 async fn run<'a>(
     node: &Node,
-    StreamOwner { caller, ticket, meter }: &StreamOwner,
-    WaitingCall { call, bytes, arrived, refusal }: WaitingCall,
+    StreamOwner { caller, account, meter, .. }: &StreamOwner,
+    WaitingCall { call, bytes, arrived, refusal, memory }: WaitingCall,
     slots: usize,
     large_values: &'a Semaphore,
 ) -> FinishedCall<'a> {
-    let (mut large_value, mut held) = (None, None);
+    let mut large_value = None;
     let method = if matches!(call.request, Some(stream_call::Request::Get(_))) { Call::get() } else { Call::txn() };
-    let in_session = matches!(&call.request, Some(stream_call::Request::Txn(txn)) if txn.session.is_some());
     let admitted = refusal.map_or_else(|| caller.check_token_time(), |error| Err(Arc::unwrap_or_clone(error)));
     let result = match admitted.map(|()| call.request) {
         Err(refusal) => Err(refusal),
         Ok(Some(stream_call::Request::Txn(txn))) => {
-            permitted::txn(node, caller, txn).await.map(stream_answer::Result::Txn)
+            kv::run_txn(node, caller, account, txn).await.map(stream_answer::Result::Txn)
         }
         Ok(Some(stream_call::Request::Get(get))) => {
-            let memory = async { large_value = large_values.acquire().await.ok() };
-            permitted_get(node, caller, get, memory).await.map(stream_answer::Result::Get)
+            let turn = async { large_value = large_values.acquire().await.ok() };
+            permitted_get(node, caller, account, get, turn).await.map(stream_answer::Result::Get)
         }
         Ok(None) => Err(TxnError::invalid(
             reason::BAD_OPERATION,
             "the call has no request, or one that this version does not know; give txn or get; nothing was changed",
         )),
     };
-    let result = result.and_then(|answer| {
-        let is_final = in_session || matches!(&answer, stream_answer::Result::Txn(done) if done.txn_id != 0);
-        held = ticket
-            .as_ref()
-            .map_or(Ok(None), |ticket| ticket.hold(answer.encoded_len(), !is_final))
-            .map_err(|error| caller.refuse(error))?;
-        Ok(answer)
-    });
     let result = result.unwrap_or_else(|error| stream_answer::Result::Error(status::in_stream(&error)));
     if let (Some(meter), Some(arrived)) = (meter, arrived) {
         let code = if let stream_answer::Result::Error(error) = &result { error.code.into() } else { Code::Ok };
@@ -185,7 +186,7 @@ async fn run<'a>(
         slots,
         bytes,
         _large_value: large_value,
-        _held: held,
+        _request_memory: memory,
     }
 }
 
@@ -193,13 +194,14 @@ async fn run<'a>(
 async fn permitted_get(
     node: &Node,
     caller: &Caller,
+    account: &Account,
     get: GetRequest,
-    memory: impl Future,
+    turn: impl Future,
 ) -> Result<GetResponse, TxnError> {
     let wanted = caller.is_active().then(|| (get.tree.clone(), get.key.clone()));
     let check = |rights: &Rights| wanted.as_ref().map_or(Ok(()), |(tree, key)| rights.key(Action::Read, tree, key));
     caller.require(check)?;
-    let answer = get::run(node, get, memory).await;
+    let answer = get::run(node, account, get, turn).await;
     caller.require(check).and(answer)
 }
 

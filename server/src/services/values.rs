@@ -3,10 +3,12 @@
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::ReadError;
+use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::v1::values_server::Values;
 use calamus_proto::v1::{KeyValues, ListValuesRequest, ListValuesResponse, ValuePlace};
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::range::KeyRange;
+use prost::Message;
 use tonic::Request;
 
 use super::kv::{KvService, Reply, consistency, reply, require_range};
@@ -14,6 +16,8 @@ use super::{read_pool, scan};
 
 /// A page ends once it has this size.
 const PAGE_BYTES: usize = 1 << 20;
+/// A page of the smallest keys takes this many times its size in memory, together with its encoded copy.
+const MEMORY_FACTOR: usize = 4;
 /// The size charged for each key and value, in addition to its bytes.
 const OVERHEAD_BYTES: usize = 32;
 
@@ -21,19 +25,23 @@ const OVERHEAD_BYTES: usize = 32;
 impl Values for KvService {
     async fn list(&self, request: Request<ListValuesRequest>) -> Reply<ListValuesResponse> {
         require_range(&request, &request.get_ref().tree, request.get_ref().keys.as_ref())?;
-        reply(self.list_values(request.into_inner()).await)
+        reply(self.list_values(&Account::of(&request), request.into_inner()).await)
     }
 }
 
 impl KvService {
-    async fn list_values(&self, request: ListValuesRequest) -> Result<ListValuesResponse, TxnError> {
+    async fn list_values(&self, account: &Account, request: ListValuesRequest) -> Result<ListValuesResponse, TxnError> {
         scan::check_tree_name(&request.tree)?;
         let keys = scan::check_range(request.keys.as_ref(), "the range of keys")?;
         let values = scan::check_range(request.values.as_ref(), "the range of values")?;
         let seen = request.at_least.unwrap_or_default();
         let (txn, point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
         scan::check_tree_exists(&txn, &request.tree)?;
-        let page = read_pool::run(move || page(&txn, &request, &keys, &values)).await?;
+        // A page may end anywhere. So the call never waits for memory, but gets a small page.
+        let mut memory = Reservation::default();
+        let is_granted = account.try_cover(&mut memory, MEMORY_FACTOR * PAGE_BYTES);
+        let page_bytes = if is_granted { PAGE_BYTES } else { FREE_BYTES / MEMORY_FACTOR };
+        let page = read_pool::run(move || page(&txn, &request, &keys, &values, page_bytes)).await?;
         let page = page.map_err(|error| match error {
             ReadError::OtherKind(_) => TxnError::invalid(
                 reason::TREE_KIND,
@@ -41,6 +49,7 @@ impl KvService {
             ),
             other => scan::read_failed(other),
         })?;
+        account.queue(memory, || page.encoded_len());
         Ok(ListValuesResponse { read_point: Some(point), ..page })
     }
 }
@@ -50,6 +59,7 @@ fn page(
     request: &ListValuesRequest,
     keys: &KeyRange,
     values: &KeyRange,
+    page_bytes: usize,
 ) -> Result<ListValuesResponse, ReadError> {
     let mut page = ListValuesResponse::default();
     let Some(mut at) = txn.keys(&request.tree)? else { return Ok(page) };
@@ -59,7 +69,7 @@ fn page(
     let mut at_key = at.seek(keys.start().max(&from.key[..]))?;
     while at_key && keys.contains(at.key()) && page.next.is_none() {
         let key = Bytes::copy_from_slice(at.key());
-        if left == 0 || bytes >= PAGE_BYTES {
+        if left == 0 || bytes >= page_bytes {
             page.next = Some(ValuePlace { key, value: Bytes::new() });
             break;
         }
@@ -68,7 +78,7 @@ fn page(
         let mut at_value = !request.keys_only && cursor.seek(first)?;
         while at_value && values.contains(cursor.value()) {
             let value = Bytes::copy_from_slice(cursor.value());
-            if left == 0 || bytes >= PAGE_BYTES {
+            if left == 0 || bytes >= page_bytes {
                 page.next = Some(ValuePlace { key: key.clone(), value });
                 break;
             }
@@ -103,7 +113,7 @@ mod tests {
         let keys = KeyRange::from_message(Some(&Range { prefix: "b".into(), ..Range::default() })).unwrap();
         let from = Some(ValuePlace { key: "a".into(), value: "z".into() });
         let request = ListValuesRequest { tree: "t".to_owned(), from, ..ListValuesRequest::default() };
-        let first = page(&database.read(), &request, &keys, &KeyRange::all()).unwrap();
+        let first = page(&database.read(), &request, &keys, &KeyRange::all(), PAGE_BYTES).unwrap();
         let [listed] = &first.keys[..] else { panic!("{} keys", first.keys.len()) };
         assert_eq!((&listed.key[..], listed.count, listed.values.len()), (&b"b"[..], 1000, 517));
         assert_eq!(first.next.unwrap().value, format!("{:02000}", 517));

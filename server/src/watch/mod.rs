@@ -1,6 +1,7 @@
 //! Watches: streams of committed changes, served by any node.
 //!
 //! ```text
+//! memory      the memory of a watcher's turn
 //! tip         a cache of the newest frames, decoded once for all watchers of this node
 //! stream      one watcher: catches up from the journal, then follows the tip
 //! filter      selects a watcher's changes and converts them to messages
@@ -14,12 +15,13 @@
 //!   Each arrives once, complete and in order.
 //! - A watcher needs no thread of its own. At the tip it takes decoded frames from memory. If it lags, a blocking task
 //!   reads about `READ_BYTES` of the journal each time the client has consumed the previous read. HTTP/2 flow control
-//!   stops the stream of a slow client. So the node buffers one read per client, plus a few messages in flight, each of
-//!   about that size or of one frame.
+//!   stops the stream of a slow client. A watcher takes frames only when the transport has taken its earlier messages, and
+//!   the node's budget has the memory. So a stalled client holds one turn: about `READ_BYTES`, or one frame.
 //! - Watchers do not pin the journal. If a watcher's position is purged, its stream ends and reports that.
 //! - Writers never wait for a watcher. The tip evicts a frame once it holds `TIP_BYTES` of newer frames.
 
 mod filter;
+mod memory;
 mod pace;
 mod positions;
 mod shared;

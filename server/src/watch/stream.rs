@@ -7,6 +7,7 @@ use std::time::Duration;
 use calamus_engine::TxnId;
 use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
 use calamus_engine::replica::{Engine, Timeline};
+use calamus_memory::{Account, Reservation};
 use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
@@ -22,11 +23,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::codegen::BoxStream;
 use tracing::warn;
 
 use super::READ_BYTES;
 use super::filter::Filter;
+use super::memory::{self, memory_of};
 use super::pace::Pace;
 use super::positions::{Passed, Positions};
 use super::shared::SharedFrame;
@@ -72,6 +73,15 @@ impl Outlet {
         }
     }
 
+    /// Waits until the last message has left the channel.
+    async fn emptied(&self) -> Result<(), StreamEnd> {
+        let emptied = match self {
+            Outlet::Single(sender) => sender.reserve().await.map(drop),
+            Outlet::Batched(sender) => sender.reserve().await.map(drop),
+        };
+        emptied.map_err(|_| StreamEnd::Disconnected)
+    }
+
     async fn closed(&self) {
         match self {
             Outlet::Single(sender) => sender.closed().await,
@@ -114,22 +124,34 @@ impl Watches {
     /// # Errors
     /// If the request is invalid, or if it starts at "now" and the linearizable read fails.
     pub async fn start(&self, request: WatchRequest) -> Result<WatchStream, TxnError> {
+        self.start_within(&Account::default(), request).await
+    }
+
+    /// As [`Self::start`], within the memory of `account`.
+    pub(crate) async fn start_within(&self, account: &Account, request: WatchRequest) -> Result<WatchStream, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(request, false, Outlet::Single(sender)).await?;
+        self.spawn(account, request, false, Outlet::Single(sender)).await?;
         Ok(ReceiverStream::new(receiver))
     }
 
     /// As [`Self::start`], with many transactions in one message.
     pub(crate) async fn start_batched(
         &self,
+        account: &Account,
         request: WatchBatchesRequest,
-    ) -> Result<BoxStream<WatchBatchesResponse>, TxnError> {
+    ) -> Result<ReceiverStream<Result<WatchBatchesResponse, Status>>, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(request.watch.unwrap_or_default(), request.previous, Outlet::Batched(sender)).await?;
-        Ok(Box::pin(ReceiverStream::new(receiver)))
+        self.spawn(account, request.watch.unwrap_or_default(), request.previous, Outlet::Batched(sender)).await?;
+        Ok(ReceiverStream::new(receiver))
     }
 
-    async fn spawn(&self, request: WatchRequest, previous: bool, outlet: Outlet) -> Result<(), TxnError> {
+    async fn spawn(
+        &self,
+        account: &Account,
+        request: WatchRequest,
+        previous: bool,
+        outlet: Outlet,
+    ) -> Result<(), TxnError> {
         let filter = filter_of(&request, previous)?;
         let start = match request.start {
             Some(Start::Now(_)) => {
@@ -151,7 +173,10 @@ impl Watches {
             millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
         let (node, pace, passed) = (self.node.clone(), self.pace.clone(), self.positions.register());
-        tokio::spawn(Watcher { node, filter: Arc::new(filter), tip, pace, passed, heartbeat, outlet }.run(start));
+        let account = account.clone();
+        tokio::spawn(
+            Watcher { node, account, filter: Arc::new(filter), tip, pace, passed, heartbeat, outlet }.run(start),
+        );
         Ok(())
     }
 }
@@ -170,6 +195,7 @@ fn filter_of(request: &WatchRequest, previous: bool) -> Result<Filter, TxnError>
 
 struct Watcher {
     node: Node,
+    account: Account,
     filter: Arc<Filter>,
     tip: Arc<Tip>,
     pace: Arc<Pace>,
@@ -212,19 +238,22 @@ impl Watcher {
         let mut beat = Instant::now() + self.heartbeat;
         loop {
             self.passed.set(place.through().0);
-            let (frames, before) = (self.next_frames(&mut place, &mut reached, beat).await?, last_sent);
+            let (frames, memory) = self.next_turn(&mut place, &mut reached, beat).await?;
+            let before = last_sent;
             match &self.outlet {
                 Outlet::Single(_) => {
                     for frame in frames {
                         let new = place.take(&frame.changes).map_err(ended)?.len();
                         self.send_singly(&frame, new, &mut last_sent).await?;
                     }
+                    self.end_turn(memory).await?;
                 }
                 Outlet::Batched(_) if frames.is_empty() => {}
                 Outlet::Batched(sender) => {
                     // A full read means that the turn is not over: more frames are probably waiting.
                     let full = frames.iter().map(|frame| frame.bytes()).sum::<usize>() >= READ_BYTES;
                     self.send_batches(sender, &mut place, frames, &mut last_sent).await?;
+                    self.end_turn(memory).await?;
                     if !full {
                         let txns = place.through().0 - std::mem::replace(&mut turn_start, place.through().0);
                         self.tip.pause(self.pace.after_turn(txns, last_sent != before)).await;
@@ -243,6 +272,36 @@ impl Watcher {
         }
     }
 
+    /// Like [`Self::next_frames`], once the client has taken the earlier messages, and with the memory for the new ones.
+    async fn next_turn(
+        &self,
+        place: &mut FeedPlace,
+        reached: &mut watch::Receiver<TipPosition>,
+        beat: Instant,
+    ) -> Result<(Vec<Arc<SharedFrame>>, Reservation), StreamEnd> {
+        self.account.taken().await;
+        let mut memory = Reservation::default();
+        loop {
+            let frames = self.next_frames(place, reached, beat).await?;
+            let bytes = memory_of(&frames, place).min(self.account.largest_answer());
+            if self.account.try_cover(&mut memory, bytes) {
+                memory.shrink(bytes);
+                return Ok((frames, memory));
+            }
+            // The size of frames is known only once they are read. They are read again, so that a waiter holds nothing.
+            drop((frames, memory));
+            memory = tokio::select! {
+                memory = self.account.wait_for(bytes) => memory,
+                () = self.outlet.closed() => return Err(StreamEnd::Disconnected),
+            };
+        }
+    }
+
+    /// Returns the memory of a turn once its last message is encoded. The account counts the encoded bytes by itself.
+    async fn end_turn(&self, memory: Reservation) -> Result<(), StreamEnd> {
+        if memory.is_empty() { Ok(()) } else { self.outlet.emptied().await }
+    }
+
     /// Returns the next frames from the tip or the journal. If there are none yet, waits for a commit or for `beat` and
     /// returns an empty list.
     async fn next_frames(
@@ -259,6 +318,7 @@ impl Watcher {
             RingLookup::Frames(frames) => Ok(frames),
             RingLookup::Older => {
                 let from = place.clone();
+                let _reading = memory::turn_to_read().await;
                 let frames = self.blocking(move |engine| read(engine, &from)).await??;
                 // Frames before the tip are always readable unless the journal is closed.
                 if frames.is_empty() { Err(stopping()) } else { Ok(frames) }

@@ -13,6 +13,7 @@ mod lock;
 mod machine;
 mod manual;
 mod membership;
+mod memory;
 mod notices;
 mod offline;
 mod operate;

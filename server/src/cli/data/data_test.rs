@@ -128,7 +128,7 @@ async fn a_transaction_from_json_runs_and_says_whether_its_guards_held() {
     assert_eq!(exit(run(&fake, &line).await), Exit::No);
     let txn = txn::parse("x", text.as_bytes()).unwrap();
     let done = args_client(&fake).await.txn(txn).await.unwrap();
-    let answer = txn_json::answer(&done, false).to_string();
+    let answer = serde_json::to_string(&txn_json::answer(&done, false)).unwrap();
     assert!(
         answer.contains(r#"[{"get":{"key":"k","key_hex":"6b","value":null,"value_hex":"ff","version":1}}]"#),
         "{answer}"

@@ -33,13 +33,14 @@ pub struct TxnArgs {
 pub(super) async fn run(args: TxnArgs) -> Result<Exit, Failure> {
     let input = Input::open(&args.file, "txn")?;
     let name = input.source.name.clone();
-    let text = read_all(&mut input.text(), &name)?;
-    let txn = parse(&name, &text)?;
+    let txn = parse(&name, &read_all(&mut input.text(), &name)?)?;
     let txn = if args.idempotent { txn.idempotent() } else { txn };
     session::run(&args.data, &args.session, "txn", txn, |done| {
         let document = txn_json::answer(done, args.hex);
         // Results are nested, so the default output is JSON too, but indented.
-        let text = if args.data.json() { document.to_string() } else { format!("{document:#}") };
+        let text =
+            if args.data.json() { serde_json::to_string(&document) } else { serde_json::to_string_pretty(&document) };
+        let text = text.expect("all keys are strings");
         (text, if done.guards_held { Exit::Done } else { Exit::No })
     })
     .await

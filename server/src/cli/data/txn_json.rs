@@ -1,9 +1,15 @@
 //! The JSON formats of a transaction and its result.
+//!
+//! A transaction may have 262,144 operations, and their JSON forms take many times the memory of the operations themselves.
+//! So each list is converted entry by entry, on the way in and on the way out.
 
+use std::marker::PhantomData;
 use std::num::NonZeroU32;
 
 use calamus_client::{Committed, Compare, Guard, Op, OpResult, Range, Txn};
-use serde::{Deserialize, Serialize};
+use serde::de::{SeqAccess, Visitor};
+use serde::ser::SerializeMap;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::bytes::{entry_json, from_json, with_bytes};
@@ -31,12 +37,62 @@ The result is JSON. Exit code 4 means that a guard failed. With --idempotent, a 
 (outcome unknown), because the earlier attempt may have committed."#;
 
 /// A transaction in the format that [`HELP`] describes.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Description {
-    guards: Vec<GuardForm>,
-    operations: Vec<OperationForm>,
-    otherwise: Vec<OperationForm>,
+    guards: List<GuardForm>,
+    operations: List<OperationForm>,
+    otherwise: List<OperationForm>,
+}
+
+/// The JSON form of a guard or an operation.
+trait Form {
+    type Converted;
+
+    fn convert(self) -> Result<Self::Converted, String>;
+}
+
+/// The converted entries of a list, or the index of the first that is wrong, and why.
+struct List<F: Form>(Result<Vec<F::Converted>, (usize, String)>);
+
+impl<F: Form> List<F> {
+    fn entries(self, name: &str) -> Result<Vec<F::Converted>, String> {
+        self.0.map_err(|(index, why)| format!("{name}[{index}]: {why}"))
+    }
+}
+
+impl<F: Form> Default for List<F> {
+    fn default() -> Self {
+        List(Ok(Vec::new()))
+    }
+}
+
+impl<'de, F: Form + Deserialize<'de>> Deserialize<'de> for List<F> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(ListVisitor(PhantomData))
+    }
+}
+
+struct ListVisitor<F>(PhantomData<F>);
+
+impl<'de, F: Form + Deserialize<'de>> Visitor<'de> for ListVisitor<F> {
+    type Value = List<F>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut forms: A) -> Result<List<F>, A::Error> {
+        let mut list = List::<F>::default();
+        while let Some(form) = forms.next_element::<F>()? {
+            let Ok(entries) = &mut list.0 else { continue };
+            match form.convert() {
+                Ok(entry) => entries.push(entry),
+                Err(why) => list.0 = Err((entries.len(), why)),
+            }
+        }
+        Ok(list)
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -117,21 +173,23 @@ fn required(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec
 impl Description {
     pub fn into_txn(self) -> Result<Txn, String> {
         let mut txn = Txn::new();
-        for (n, form) in self.guards.into_iter().enumerate() {
-            txn = txn.when(form.into_guard().map_err(|why| format!("guards[{n}]: {why}"))?);
+        for guard in self.guards.entries("guards")? {
+            txn = txn.when(guard);
         }
-        for (n, form) in self.operations.into_iter().enumerate() {
-            txn = txn.then(form.into_op().map_err(|why| format!("operations[{n}]: {why}"))?);
+        for operation in self.operations.entries("operations")? {
+            txn = txn.then(operation);
         }
-        for (n, form) in self.otherwise.into_iter().enumerate() {
-            txn = txn.or_else(form.into_op().map_err(|why| format!("otherwise[{n}]: {why}"))?);
+        for operation in self.otherwise.entries("otherwise")? {
+            txn = txn.or_else(operation);
         }
         Ok(txn)
     }
 }
 
-impl GuardForm {
-    fn into_guard(self) -> Result<Guard, String> {
+impl Form for GuardForm {
+    type Converted = Guard;
+
+    fn convert(self) -> Result<Guard, String> {
         let (tree, key) = (self.tree, required("key", self.key, self.key_hex)?);
         let version = |form| match form {
             VersionForm::Equal(version) => Guard::version(&tree, &key, Compare::Equal, version),
@@ -156,8 +214,10 @@ impl GuardForm {
     }
 }
 
-impl OperationForm {
-    fn into_op(mut self) -> Result<Op, String> {
+impl Form for OperationForm {
+    type Converted = Op;
+
+    fn convert(mut self) -> Result<Op, String> {
         let (name, op, unused) = match &mut self {
             Self::Put(f) => {
                 let put = if f.tree_must_exist.take() == Some(true) { Op::put_existing_tree } else { Op::put };
@@ -228,14 +288,46 @@ impl OperationFields {
 }
 
 /// The output of `calamus txn`.
-pub(super) fn answer(done: &Committed, hex: bool) -> Value {
+pub(super) fn answer(done: &Committed, hex: bool) -> impl Serialize {
     let mut document = committed_json(done.txn_id, (done.attempts, done.unknown_attempts));
     document["guards_held"] = done.guards_held.into();
-    document["results"] = (0..done.results.len()).map(|n| done.result(n).map(|one| result(one, hex))).collect();
+    document["results"] = Value::Null;
     if done.results_dropped {
         document["results_dropped"] = true.into();
     }
-    document
+    Answer { document, results: Results { done, hex } }
+}
+
+/// The field `results` of the document only marks their place.
+struct Answer<'a> {
+    document: Value,
+    results: Results<'a>,
+}
+
+impl Serialize for Answer<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut object = serializer.serialize_map(None)?;
+        for (name, value) in self.document.as_object().into_iter().flatten() {
+            if name == "results" {
+                object.serialize_entry(name, &self.results)?;
+            } else {
+                object.serialize_entry(name, value)?;
+            }
+        }
+        object.end()
+    }
+}
+
+struct Results<'a> {
+    done: &'a Committed,
+    hex: bool,
+}
+
+impl Serialize for Results<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let indexes = 0..self.done.results.len();
+        serializer.collect_seq(indexes.map(|index| self.done.result(index).map(|one| result(one, self.hex))))
+    }
 }
 
 fn result(result: OpResult, hex: bool) -> Value {

@@ -91,13 +91,14 @@ async fn calls_streams_and_bytes_are_limited_for_each_user() {
         assert_eq!(matches!(answer, Some(stream_answer::Result::Error(_))), is_refused, "{answer:?}");
     }
 
-    // Answers that the client leaves unread, on a connection of their own.
-    let (deaf, message, mut unread) = (secure.channel(0, &credentials), get("large").encode_to_vec(), Vec::new());
+    // Answers that the client leaves unread, on a connection of their own. Larger ones would wait for their memory.
+    secure.admin.tree("t").put("medium", vec![7; 64 << 10]).await.unwrap();
+    let (deaf, message, mut unread) = (secure.channel(0, &credentials), get("medium").encode_to_vec(), Vec::new());
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let mut kv = KvClient::new(greedy.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let refused = loop {
         unread.push(begin(deaf.clone(), "/calamus.v1.Kv/Get", frame.clone(), false).await.await.unwrap());
-        assert!(unread.len() < 64, "unread answers are not limited");
+        assert!(unread.len() < 1024, "unread answers are not limited");
         if let Err(status) = kv.get(get("k")).await {
             break status;
         }
