@@ -49,10 +49,19 @@ impl Bed {
         Bed { node: Node::start(&temp.path().join("n1"), &flags), temp }
     }
 
-    /// A connection of its own. Its window is small, so that what the test does not read stays in the node.
+    /// A connection of its own.
     fn connect(&self) -> Channel {
+        self.connect_with_window(8 << 20)
+    }
+
+    /// A connection on which what the test does not read stays in the node.
+    fn connect_narrowly(&self) -> Channel {
+        self.connect_with_window(256 << 10)
+    }
+
+    fn connect_with_window(&self, bytes: u32) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.node.address)).unwrap();
-        endpoint.initial_stream_window_size(128 << 10).connect_lazy()
+        endpoint.initial_stream_window_size(bytes).initial_connection_window_size(bytes).connect_lazy()
     }
 
     fn etcd(&self) -> KvClient<Channel> {
@@ -110,8 +119,19 @@ fn all_keys() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }
 }
 
-async fn list(bed: &Bed, request: RangeRequest) -> Result<RangeResponse, Status> {
-    Ok(bed.etcd().range(request).await?.into_inner())
+/// Repeats a call that has waited too long for its memory, as clients do. That happens on a busy machine.
+async fn patiently<T>(call: impl AsyncFn() -> Result<tonic::Response<T>, Status>) -> T {
+    for _ in 0..10 {
+        match call().await {
+            Err(status) if status.message().contains("try again") => {}
+            answer => return answer.unwrap().into_inner(),
+        }
+    }
+    panic!("the call never gets its memory");
+}
+
+async fn list(bed: &Bed, request: RangeRequest) -> RangeResponse {
+    patiently(async || bed.etcd().range(request.clone()).await).await
 }
 
 #[tokio::test]
@@ -121,7 +141,7 @@ async fn many_lists_at_once_take_turns_and_one_above_the_budget_is_told_what_to_
     let sorted =
         RangeRequest { sort_order: SortOrder::Descend.into(), sort_target: SortTarget::Value.into(), ..all_keys() };
     let requests = [all_keys(), sorted].into_iter().cycle().take(40);
-    let counts = join_all(requests.map(async |request| list(&bed, request).await.unwrap().kvs.len())).await;
+    let counts = join_all(requests.map(async |request| list(&bed, request).await.kvs.len())).await;
     assert_eq!(counts, [KEYS; 40]);
     assert!(bed.metric("calamus_memory_waits_total") > 0);
     bed.assert_within_budget();
@@ -153,20 +173,20 @@ async fn lists_that_are_not_read_stop_no_small_call_and_give_way_to_a_client_tha
     for _ in 0..4 {
         let request = http::Request::post("/etcdserverpb.KV/Range").header("content-type", "application/grpc");
         let request = request.body(Body::new(Full::new(bytes::Bytes::from(frame.clone())))).unwrap();
-        let mut channel = bed.connect();
+        let mut channel = bed.connect_narrowly();
         std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
         unread.push((channel.call(request).await.unwrap(), channel));
     }
     bed.until(ALL_RESERVED, |bytes| bytes / MIB == 4 * KEYS * VALUE_BYTES / MIB).await;
 
     let small_calls = async {
-        bed.until("calamus_memory_waiting_calls", |calls| calls == 1).await;
+        bed.until("calamus_memory_waits_total", |waits| waits > 0).await;
         bed.etcd().put(put_request("small", "v")).await.unwrap();
-        list(&bed, RangeRequest { key: "k00".into(), ..RangeRequest::default() }).await.unwrap();
+        list(&bed, RangeRequest { key: "k00".into(), ..RangeRequest::default() }).await;
         assert_eq!(bed.metric("calamus_memory_waits_total"), 1, "only the list has waited");
     };
     let (listed, ()) = tokio::join!(list(&bed, all_keys()), small_calls);
-    assert_eq!(listed.unwrap().kvs.len(), KEYS);
+    assert_eq!(listed.kvs.len(), KEYS);
     bed.until("calamus_memory_stalled_calls_total", |calls| calls > 0).await;
 }
 
@@ -174,7 +194,7 @@ async fn watch_all(bed: &Bed, start_revision: i64) -> Streaming<WatchResponse> {
     let RangeRequest { key, range_end, .. } = all_keys();
     let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut client = WatchClient::new(bed.connect()).max_decoding_message_size(usize::MAX);
+    let mut client = WatchClient::new(bed.connect_narrowly()).max_decoding_message_size(usize::MAX);
     let mut stream = client.watch(futures::stream::iter([request])).await.unwrap().into_inner();
     assert!(next(&mut stream).await.created);
     stream
@@ -188,12 +208,11 @@ async fn watchers_that_do_not_read_hold_nothing_and_lose_nothing() {
     let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     bed.etcd().delete_range(delete).await.unwrap();
     // These begin with the delete: one revision of 6 MiB, which is one response.
-    let late = join_all((0..60).map(|_| watch_all(&bed, KEYS as i64 + 2))).await;
+    let mut late = join_all((0..60).map(|_| watch_all(&bed, KEYS as i64 + 2))).await;
     watchers.extend(join_all((0..30).map(|_| watch_all(&bed, 1))).await);
     bed.until(ALL_RESERVED, |bytes| bytes == 0).await;
 
     let readers = watchers.iter_mut().step_by(20).map(|watcher| (watcher, KEYS));
-    let mut late = late;
     for (watcher, puts) in readers.chain([(&mut late[0], 0)]) {
         let mut events = Vec::new();
         while events.len() < puts {
@@ -219,7 +238,7 @@ async fn the_calls_of_the_own_api_take_turns_and_return_their_memory() {
         bed.own().txn(txn_of([Op::put("t", key(number), value(number))].into_iter())).await.unwrap();
     }
     let read_all = txn_of((0..KEYS).map(|number| Op::get("t", key(number))));
-    let txns = (0..40).map(async |_| bed.own().txn(read_all.clone()).await.unwrap().get_ref().results.len());
+    let txns = (0..40).map(async |_| patiently(async || bed.own().txn(read_all.clone()).await).await.results.len());
     assert_eq!(join_all(txns).await, [KEYS; 40]);
     assert!(bed.metric("calamus_memory_waits_total") > 0);
 

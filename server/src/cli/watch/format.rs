@@ -5,7 +5,7 @@ use std::fmt::Write;
 use calamus_client::proto::watch_change::Kind;
 use calamus_client::proto::{KeyBounds, WatchChange};
 use calamus_client::{Previous, WatchedTxn};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::cli::data::bytes::{escape, set_json, to_hex};
 
@@ -59,10 +59,15 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool)
 
 /// `{"txn_id":..,"wall_time_micros":..,"changes":[{"tree":..,"op":..,"key":..,"value":..}]}`
 pub(super) fn json(txn: &WatchedTxn, hex: bool, previous: bool) -> String {
-    let changes: Vec<Value> =
-        changes(txn, previous).map(|(tree, change, before)| object(tree, change, before, hex)).collect();
-    let line = json!({ "txn_id": txn.txn_id, "wall_time_micros": txn.wall_time_micros, "changes": changes });
-    format!("{line}\n")
+    // As values, all changes of a large transaction would take many times the memory of their text.
+    let mut line = String::from(r#"{"changes":["#);
+    for (index, (tree, change, before)) in changes(txn, previous).enumerate() {
+        let comma = if index == 0 { "" } else { "," };
+        write!(line, "{comma}{}", object(tree, change, before, hex)).expect("a string grows");
+    }
+    writeln!(line, r#"],"txn_id":{},"wall_time_micros":{}}}"#, txn.txn_id, txn.wall_time_micros)
+        .expect("a string grows");
+    line
 }
 
 fn object(tree: &str, change: &WatchChange, before: Option<Previous>, hex: bool) -> Value {

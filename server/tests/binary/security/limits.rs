@@ -90,20 +90,30 @@ async fn calls_streams_and_bytes_are_limited_for_each_user() {
         let answer = answers.message().await.unwrap().unwrap().answers.remove(0).result;
         assert_eq!(matches!(answer, Some(stream_answer::Result::Error(_))), is_refused, "{answer:?}");
     }
+    secure.end().await;
+}
 
-    // Answers that the client leaves unread, on a connection of their own. Larger ones would wait for their memory.
+/// Larger answers wait for their memory instead: see `memory.rs`.
+#[tokio::test]
+async fn a_user_who_leaves_many_small_answers_unread_is_refused() {
+    let mut secure = Secure::start(1, &["--client-mib", "1"]).await;
+    let credentials = secure.add(role("greedy", Some("t"), &[])).await;
+    let greedy = secure.channel(0, &credentials);
+    let others_go_on = async || assert_eq!(secure.admin.tree("t").put("k", "v").await.unwrap().attempts, 1);
+
+    // The unread answers have a connection of their own. The node may close it once they are too many.
     secure.admin.tree("t").put("medium", vec![7; 64 << 10]).await.unwrap();
     let (deaf, message, mut unread) = (secure.channel(0, &credentials), get("medium").encode_to_vec(), Vec::new());
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let mut kv = KvClient::new(greedy.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let refused = loop {
-        unread.push(begin(deaf.clone(), "/calamus.v1.Kv/Get", frame.clone(), false).await.await.unwrap());
+        unread.push(begin(deaf.clone(), "/calamus.v1.Kv/Get", frame.clone(), false).await.await);
         assert!(unread.len() < 1024, "unread answers are not limited");
         if let Err(status) = kv.get(get("k")).await {
             break status;
         }
     };
-    assert!(refused.message().contains("not read 8 MiB"), "{refused:?}");
+    assert!(refused.message().contains("not read 4 MiB"), "{refused:?}");
     others_go_on().await;
     drop((unread, deaf));
     until(&greedy, None).await;
