@@ -15,6 +15,7 @@ mod lock_children;
 mod machine;
 mod manual;
 mod membership;
+mod memory;
 mod notices;
 mod numbers;
 mod offline;
