@@ -58,9 +58,9 @@ spec:
   serviceName: calamus-peers
   # Readiness needs a quorum, so pods that start one after another would wait forever.
   podManagementPolicy: Parallel
-  # An update still restarts one pod at a time, and gives each half a minute to catch up.
-  updateStrategy: {type: RollingUpdate}
-  minReadySeconds: 30
+  # With parallel pods, a rolling update would delete a pod while another one is down, and so take the quorum.
+  # After a change of the template, run kubernetes-restart: it asks the cluster before each pod.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: calamus}
   template:
