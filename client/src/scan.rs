@@ -4,9 +4,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use calamus_proto::SCAN_VALUES_METADATA;
 use calamus_proto::v1::{Entry, Range, ReadPoint, ScanRequest, ScanResponse};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
@@ -125,15 +127,32 @@ impl Stream for ScanStream {
 impl Client {
     #[doc(hidden)]
     pub async fn scan(&self, tree: impl Into<String>, options: ScanOptions) -> Result<ScanStream, ReadError> {
+        self.start_scan(tree.into(), options, false).await
+    }
+
+    /// Reads a multi-value tree from one snapshot, with an entry for each value. `limit` counts values.
+    ///
+    /// # Errors
+    /// As [`Self::scan`], and with `reverse` or `keys_only`. The reason is `tree_kind` for a plain tree, and on a node of
+    /// a version that lacks this scan.
+    pub async fn scan_values(&self, tree: impl Into<String>, options: ScanOptions) -> Result<ScanStream, ReadError> {
+        self.start_scan(tree.into(), options, true).await
+    }
+
+    async fn start_scan(&self, tree: String, options: ScanOptions, of_values: bool) -> Result<ScanStream, ReadError> {
         let ScanOptions { range, limit, reverse, keys_only, read } = options;
-        let (tree, consistency, at_least) = (tree.into(), read.consistency.into(), Some(read.at_least));
+        let (consistency, at_least) = (read.consistency.into(), Some(read.at_least));
         let request = ScanRequest { tree, range: Some(range), limit, reverse, consistency, keys_only, at_least };
         let begin = |node: Connection, _| {
             let (request, discovery) = (request.clone(), self.discovery.clone());
             async move {
                 let connected = discovery.pool.for_scan(&node).await;
                 let (mut kv, running) = connected.map_err(|error| Status::unavailable(error.failure.message))?;
-                let mut chunks = kv.scan(node.request(request)).await?.into_inner();
+                let mut request = node.request(request);
+                if of_values {
+                    request.metadata_mut().insert(SCAN_VALUES_METADATA, MetadataValue::from_static("1"));
+                }
+                let mut chunks = kv.scan(request).await?.into_inner();
                 let first = chunks.message().await?;
                 let first = first.ok_or_else(|| Status::unavailable("the scan ended before its first chunk"))?;
                 Ok((node.address().to_owned(), first, chunks, running))

@@ -112,6 +112,9 @@ pub const CLUSTER_METADATA: &str = "calamus-cluster";
 /// The metadata key for a token from `Auth.SignIn`. Its value is `Bearer TOKEN`.
 pub const TOKEN_METADATA: &str = "authorization";
 
+/// The metadata key that makes a `Kv.Scan` read a multi-value tree, with an entry for each value. Its value is ignored.
+pub const SCAN_VALUES_METADATA: &str = "calamus-scan-values";
+
 /// The metadata key that marks a `Cluster.Status` call as a search for the leader, which every user may make.
 pub const ROUTING_METADATA: &str = "calamus-routing";
 

@@ -13,6 +13,7 @@ use calamus_replication::error::{TxnError, reason};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::value_scan::ValueScan;
 use super::{get, permitted, read_pool, scan, txn_stream};
 use crate::access::Caller;
 use crate::access::rights::{Action, Rights};
@@ -74,7 +75,8 @@ impl Kv for KvService {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
         require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
-        reply(scan::start(&self.node, request.into_inner()).await)
+        let values = ValueScan::asked_by(&request).map_err(|error| super::status::of_txn_error(&error))?;
+        reply(scan::start(&self.node, request.into_inner(), values).await)
     }
 
     async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {

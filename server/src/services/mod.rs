@@ -45,6 +45,7 @@ mod seed_stream;
 pub(crate) mod shortcut;
 pub mod status;
 mod txn_stream;
+mod value_scan;
 mod values;
 mod watch;
 

@@ -23,6 +23,7 @@ use tonic::Status;
 use super::get::INLINE_BYTES;
 use super::kv::consistency;
 use super::read_pool;
+use super::value_scan::{Room, ValueScan};
 use crate::services::status::of_txn_error;
 
 /// The approximate size of the keys and values in one message. A larger entry is sent alone.
@@ -33,19 +34,23 @@ const INLINE_ENTRIES: u64 = 32;
 /// snapshot is dropped.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The size charged per entry in addition to its key and value.
-const ENTRY_OVERHEAD_BYTES: usize = 16;
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 16;
 
 /// The response stream of a scan.
 pub type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
 /// Opens a snapshot and starts a scan that copies chunks as fast as the client consumes them.
-pub async fn start(node: &Node, request: ScanRequest) -> Result<ScanStream, TxnError> {
+pub async fn start(node: &Node, request: ScanRequest, values: Option<ValueScan>) -> Result<ScanStream, TxnError> {
     let consistency = consistency(request.consistency)?;
     check_tree_name(&request.tree)?;
     let seen = request.at_least.unwrap_or_default();
     let mut scan = Scan::new(request)?;
     let (txn, read_point) = node.read_at_least(consistency, seen).await?;
     check_tree_exists(&txn, &scan.tree)?;
+    if values.is_some() {
+        ValueScan::check_kind(&txn, &scan.tree)?;
+        scan.values = values;
+    }
     let (sender, receiver) = mpsc::channel(1);
     let mut read_point = Some(read_point);
     if scan.left.is_some_and(|left| left <= INLINE_ENTRIES) {
@@ -125,17 +130,35 @@ struct Scan {
     /// The last key returned.
     last: Option<Bytes>,
     done: bool,
+    /// Set for a scan of a multi-value tree.
+    values: Option<ValueScan>,
 }
 
 impl Scan {
     fn new(request: ScanRequest) -> Result<Scan, TxnError> {
         let range = check_range(request.range.as_ref(), "the range to scan")?;
         let ScanRequest { tree, reverse, keys_only, limit, .. } = request;
-        Ok(Scan { tree, range, reverse, keys_only, left: (limit > 0).then_some(limit), last: None, done: false })
+        Ok(Scan {
+            tree,
+            range,
+            reverse,
+            keys_only,
+            left: (limit > 0).then_some(limit),
+            last: None,
+            done: false,
+            values: None,
+        })
     }
 
     /// Copies the next chunk, and sets `done` if it is the last.
     fn next_chunk(&mut self, txn: &ReadTxn, chunk: ChunkLimit) -> Result<Vec<Entry>, ReadError> {
+        if let Some(values) = &mut self.values {
+            let room = Room { bytes: chunk.max_bytes, entries: self.left.unwrap_or(u64::MAX) };
+            let (entries, is_last) = values.next_chunk(txn, &self.tree, &self.range, room)?;
+            self.left = self.left.map(|left| left - entries.len() as u64);
+            self.done = is_last || self.left == Some(0);
+            return Ok(entries);
+        }
         let mut entries = Vec::new();
         let mut bytes = 0;
         self.done = true;

@@ -149,3 +149,83 @@ fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
     assert!(said.contains("resumed after entry 2\n"), "{said}");
     assert!(bed.read("v.csv") == bed.works("calamus dump v --format csv"));
 }
+
+#[test]
+fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
+    let bed = Bed::new();
+    bed.works(r#"calamus put t a '{"id":"a"}'; calamus put t +b '{"id":"+b"}'"#);
+    for (tree, dump, load) in [
+        ("file", "calamus dump t t.dump", "t.dump"),
+        ("csv", "calamus dump t t.csv", "t.csv"),
+        ("tsv", "calamus dump t t.tsv", "t.tsv"),
+        ("zipped", "calamus dump t | gzip > t.gz", "- < t.gz"),
+        ("windows", r"(printf '\xef\xbb\xbf'; sed 's/$/\r/' t.dump) > saved", "saved"),
+        ("sheet", "calamus dump t s.csv --for-spreadsheet --separator ';'", "s.csv --from-spreadsheet"),
+    ] {
+        bed.works(&format!("{dump}; calamus load {load} --tree {tree}"));
+        bed.assert_equal_trees("t", tree);
+    }
+
+    bed.works("calamus dump t t.jsonl; calamus scan t --json > scanned; printf 'id,city\\n1,Bern\\n' > table.csv");
+    bed.fails("calamus load t.jsonl --tree wrong", Some(2), "--key FIELD");
+    bed.fails("calamus load table.csv --tree wrong", Some(2), "--key COLUMN");
+    bed.fails("calamus load scanned --tree wrong", Some(2), "--entries");
+    bed.fails("calamus load s.csv --tree wrong", FAILED, "--from-spreadsheet");
+    bed.fails("calamus load t.jsonl --tree wrong --entries", FAILED, "--key FIELD");
+    for file in ["t.dump", "t.csv", "scanned"] {
+        bed.fails(&format!("calamus load {file} --tree wrong --key id"), FAILED, "with --entries");
+    }
+    assert!(!bed.works("calamus trees").contains("wrong"));
+}
+
+#[test]
+fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
+    let bed = Bed::new();
+    bed.works("calamus values add m heron lake brook 'a,b'; calamus values add m key multi_value; calamus put p k v");
+    let listed = |tree: &str| bed.works(&format!("calamus values list {tree} --hex"));
+    for (tree, write, load) in [
+        ("file", "calamus dump m m.dump", "m.dump"),
+        ("flag", "true", "m.dump --entries"),
+        ("csv", "calamus dump m m.csv", "m.csv"),
+        ("sheet", "calamus dump m s.csv --for-spreadsheet --separator ';'", "s.csv --from-spreadsheet"),
+        ("edited", "grep -v calamus_dump m.dump > edited", "edited --multi-value"),
+        ("list", "calamus values list m --json > list", "list --multi-value"),
+    ] {
+        let said = bed.works(&format!("{write}; calamus load {load} --tree {tree}"));
+        assert!(!said.contains("same key"), "{said}");
+        assert_eq!(listed(tree), listed("m"), "{tree}");
+    }
+    assert!(bed.read("m.dump").starts_with(r#"{"calamus_dump":{"format":2,"#), "older versions refuse it");
+    assert_eq!(bed.works("calamus dump m --format csv --from i"), "key,multi_value\r\n\"key\",multi_value\r\n");
+
+    bed.works(
+        "calamus values add m 00ff 00 ff --hex; calamus dump m | calamus load --tree bytes; calamus dump p p.dump",
+    );
+    assert_eq!(listed("bytes"), listed("m"));
+    bed.fails("cat p.dump m.dump | calamus load --tree mixed", FAILED, "is of a multi-value tree");
+    bed.fails("cat m.dump p.dump | calamus load --tree mixed", FAILED, "is of a plain tree");
+    bed.fails("head -n 3 m.dump | calamus load --tree cut", FAILED, "cut off after 2 entries");
+    bed.fails(r"printf 'key,multi_value\nk,\n' | calamus load --tree empty", FAILED, "line 2: the value has 0 bytes");
+    bed.fails("calamus load m.dump --tree p", FAILED, "name a new tree");
+    bed.fails("calamus load edited --tree m --entries", FAILED, "--multi-value");
+    bed.fails("calamus put m k v", FAILED, "calamus values");
+}
+
+#[test]
+fn a_dump_of_a_multi_value_tree_resumes_only_after_a_whole_key() {
+    let bed = Bed::new();
+    // Each key has 1.2 MB of values, so every piece of the output ends within a key.
+    let rows: String = (0..1800).map(|number| format!("k{},{number:02000}\n", number / 600)).collect();
+    fs::write(bed.path("in.csv"), format!("key,multi_value\n{rows}")).unwrap();
+    bed.works("calamus load in.csv --tree m");
+    for (meanwhile, kept) in [("calamus values add m k1 0", 600), ("calamus values add m k0 0", 0)] {
+        let killed = bed.run("ulimit -c 0 -f 2200; exec calamus dump m m.dump --position p");
+        assert_eq!(killed.status.signal(), Some(Signal::XFSZ.as_raw()), "{}", stderr(&killed));
+        bed.works(meanwhile);
+        let resumed: Value = serde_json::from_str(&bed.works("calamus dump m m.dump --position p --json")).unwrap();
+        assert_eq!(resumed["resumed_after_entries"], kept);
+        assert!(bed.read("m.dump") == bed.works("calamus dump m"), "{meanwhile}");
+    }
+    bed.works("calamus load m.dump --tree copy --position q");
+    assert!(bed.works("calamus values list copy") == bed.works("calamus values list m"));
+}

@@ -127,6 +127,7 @@ impl DataArgs {
 fn next_step(reason: &str) -> &'static str {
     match reason {
         "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
+        "tree_kind" => "`calamus values` reads and changes a multi-value tree; get, put and scan are for plain trees",
         "unreachable" | "connection_lost" | "timeout" | "no_leader" => {
             "check `calamus cluster status`, or name more nodes with --endpoints A,B,C"
         }

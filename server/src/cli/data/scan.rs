@@ -79,7 +79,7 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
     flush(out)?;
     let what = format!("not all values are JSON documents: {count} were printed, {others} were left out");
     let why = format!("the first of them is under the key `{}`", bytes::shorten(&bytes::escape(&key)));
-    let next = "`calamus dump` writes every entry, and `calamus load --entries` reads that format";
+    let next = "`calamus dump` writes every entry, and `calamus load` reads that format";
     Err(Failure::new(what, why, next))
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use calamus_client::{Client, Entry, Position, ReadError, ScanStream};
+use calamus_engine::tree::btree::TreeKind;
 use futures::TryStreamExt;
 use indicatif::{HumanBytes, ProgressBar};
 
@@ -13,7 +14,7 @@ use super::output::Output;
 use super::position::{Mark, Progress};
 use super::resume::scan_rest;
 
-/// The output is written in pieces of about this size. Each ends with a mark.
+/// The output is written in pieces of about this size. A mark follows each, at the end of its last key.
 const PIECE_BYTES: usize = 1 << 20;
 /// How often the position is saved during the dump. It is also saved after the first piece, and after a failure.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
@@ -63,11 +64,11 @@ impl Dump<'_> {
         self.progress.marks.truncate(valid);
         let (mut kept, mut rescans) = (u64::MAX, 0);
         loop {
-            let scan = scan_rest(self.client, &mut self.progress).await.map_err(DumpError::Refused)?;
+            let (scan, kind) = scan_rest(self.client, &mut self.progress).await.map_err(DumpError::Refused)?;
             self.output.rewind(&self.progress.marks).map_err(DumpError::Output)?;
             let start = self.progress.marks.last().cloned().unwrap_or_default();
             kept = kept.min(start.entries);
-            match self.copy(scan, start).await {
+            match self.copy(scan, kind, start).await {
                 Err(DumpError::Broken(_)) if self.output.is_file() && rescans < MAX_RESCANS => rescans += 1,
                 copied => {
                     let end = copied?;
@@ -79,11 +80,18 @@ impl Dump<'_> {
     }
 
     /// Writes the entries after `at`, and the end of the format. Returns the end of the output.
-    async fn copy(&mut self, mut scan: ScanStream, mut at: Mark) -> Result<Mark, DumpError> {
+    async fn copy(&mut self, mut scan: ScanStream, kind: TreeKind, mut at: Mark) -> Result<Mark, DumpError> {
         let format = self.progress.job.output;
-        let (mut piece, mut saved) = (Vec::with_capacity(2 * PIECE_BYTES), None::<Instant>);
+        let mut piece = Vec::with_capacity(2 * PIECE_BYTES);
+        let mut saved = None;
+        // The key of the last entry in `piece`. It is kept only while a mark waits for the end of that key's values.
+        let mut unmarked_key: Option<Bytes> = None;
         if at.offset == 0 {
-            format.begin(&mut piece, &self.progress.job.tree);
+            format.begin(&mut piece, &self.progress.job.tree, kind);
+        }
+        if kind == TreeKind::Multi {
+            // The tree's size counts its keys, and the bar counts values.
+            self.bar.unset_length();
         }
         self.bar.set_position(at.entries);
         while let Some(Entry { key, value, .. }) = scan.try_next().await.map_err(DumpError::Broken)? {
@@ -91,28 +99,48 @@ impl Dump<'_> {
             if key == at.key {
                 continue;
             }
+            if let Some(ended_key) = unmarked_key.take_if(|unmarked| *unmarked != key) {
+                self.write(&mut piece, &mut at)?;
+                self.mark(&ended_key, &mut at, &mut saved)?;
+            }
             if let Err(why) = format.entry(&mut piece, &key, &value) {
                 return Err(DumpError::Unfit { key, why });
             }
             at.entries += 1;
             at.bytes += (key.len() + value.len()) as u64;
             if piece.len() >= PIECE_BYTES {
-                at.key = key.to_vec();
-                (at.offset, at.hash) = self.output.write(&piece).map_err(DumpError::Output)?;
-                piece.clear();
-                self.progress.add(at.clone());
-                self.bar.set_position(at.entries);
-                self.bar.set_message(HumanBytes(at.offset).to_string());
-                if saved.is_none_or(|saved| saved.elapsed() >= SAVE_EVERY) {
-                    self.save().map_err(DumpError::PositionFile)?;
-                    saved = Some(Instant::now());
+                self.write(&mut piece, &mut at)?;
+                if kind == TreeKind::Multi {
+                    unmarked_key = Some(key);
+                } else {
+                    self.mark(&key, &mut at, &mut saved)?;
                 }
             }
         }
         let snapshot = Position { timeline: self.progress.timeline, ..Position::after_txn(self.progress.txn_id) };
         format.end(&mut piece, at.entries, &snapshot);
-        (at.offset, at.hash) = self.output.write(&piece).map_err(DumpError::Output)?;
+        self.write(&mut piece, &mut at)?;
         Ok(at)
+    }
+
+    /// Empties `piece` into the output, and moves `at` to its end.
+    fn write(&mut self, piece: &mut Vec<u8>, at: &mut Mark) -> Result<(), DumpError> {
+        (at.offset, at.hash) = self.output.write(piece).map_err(DumpError::Output)?;
+        piece.clear();
+        self.bar.set_position(at.entries);
+        self.bar.set_message(HumanBytes(at.offset).to_string());
+        Ok(())
+    }
+
+    /// Records that the output has all of `key`. `saved` is when the position file was last written.
+    fn mark(&mut self, key: &[u8], at: &mut Mark, saved: &mut Option<Instant>) -> Result<(), DumpError> {
+        at.key = key.to_vec();
+        self.progress.add(at.clone());
+        if saved.is_none_or(|saved| saved.elapsed() >= SAVE_EVERY) {
+            self.save().map_err(DumpError::PositionFile)?;
+            *saved = Some(Instant::now());
+        }
+        Ok(())
     }
 
     /// Writes the position file, if there is one.

@@ -8,16 +8,24 @@
 //! {"key":"a","value_hex":"00ff"}
 //! {"calamus_dump_end":{"entries":1,"timeline":1,"txn_id":7}}
 //! ```
+//!
+//! A multi-value tree has a line or row for each value. Its first line and its CSV header differ, so that no version of
+//! `load` takes it for a plain tree, in which only the last value of each key would remain.
 
 use calamus_client::Position;
+use calamus_engine::tree::btree::TreeKind;
 use memchr::{memchr, memchr_iter, memchr3};
 use serde_json::json;
 
 use crate::cli::data::bytes::{push_hex, push_json_string};
 use crate::cli::data::{scan, spreadsheet};
 
-/// The version of the lossless format.
-pub(in crate::cli::data) const ENTRIES_FORMAT: u32 = 1;
+/// The number of the lossless format, for a plain tree and for a multi-value tree.
+pub(in crate::cli::data) const PLAIN_FORMAT: u32 = 1;
+pub(in crate::cli::data) const MULTI_VALUE_FORMAT: u32 = 2;
+/// The name of the second column of CSV, for a plain tree and for a multi-value tree.
+pub(in crate::cli::data) const PLAIN_COLUMN: &str = "value";
+pub(in crate::cli::data) const MULTI_VALUE_COLUMN: &str = "multi_value";
 
 /// How entries are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -30,13 +38,17 @@ pub(in crate::cli::data) enum Format {
 
 impl Format {
     /// Appends what precedes the entries.
-    pub fn begin(self, out: &mut Vec<u8>, tree: &str) {
+    pub fn begin(self, out: &mut Vec<u8>, tree: &str, kind: TreeKind) {
+        let (format, column) = match kind {
+            TreeKind::Multi => (MULTI_VALUE_FORMAT, MULTI_VALUE_COLUMN),
+            TreeKind::Plain => (PLAIN_FORMAT, PLAIN_COLUMN),
+        };
         let text = match self {
-            Format::Entries => format!("{}\n", json!({ "calamus_dump": { "format": ENTRIES_FORMAT, "tree": tree } })),
+            Format::Entries => format!("{}\n", json!({ "calamus_dump": { "format": format, "tree": tree } })),
             Format::Jsonl => String::new(),
             Format::Csv { separator, for_spreadsheet } => {
                 // Without the byte-order mark, Excel assumes a legacy encoding.
-                format!("{}key{}value\r\n", if for_spreadsheet { "\u{feff}" } else { "" }, char::from(separator))
+                format!("{}key{}{column}\r\n", if for_spreadsheet { "\u{feff}" } else { "" }, char::from(separator))
             }
         };
         out.extend_from_slice(text.as_bytes());
@@ -55,7 +67,8 @@ impl Format {
                 str::from_utf8(key).map_err(|_| "CSV holds only text, and the key is not UTF-8")?;
                 str::from_utf8(value).map_err(|_| "CSV holds only text, and its value is not UTF-8")?;
                 // Without quotes, this key could look like the header of an appended file.
-                let is_like_header = key.ends_with(b"key") && value == b"value";
+                let is_like_header =
+                    key.ends_with(b"key") && [PLAIN_COLUMN, MULTI_VALUE_COLUMN].map(str::as_bytes).contains(&value);
                 push_cell(out, key, for_spreadsheet, is_like_header || needs_quotes(key));
                 out.push(separator);
                 push_cell(out, value, for_spreadsheet, needs_quotes(value));

@@ -69,9 +69,9 @@ pub struct DumpArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum FormatName {
-    /// Any keys and values, without loss; for `load --entries`.
+    /// Any keys and values, without loss. `load` recognises it.
     Entries,
-    /// The columns key and value, which must be text; for `load --entries`.
+    /// Two columns, for keys and values that are text. `load` recognises it.
     Csv,
     /// Only the values, which must be JSON objects; for `load --key`.
     Jsonl,
@@ -218,7 +218,12 @@ fn summary(args: &DumpArgs, progress: &Progress, dumped: &Dumped, is_resumed: bo
 fn failure(args: &DumpArgs, error: DumpError, is_stream: bool, can_resume: bool) -> Failure {
     let (word, mut failure) = match error {
         DumpError::Refused(error) => {
-            let failure = Failure::new(format!("cannot dump {}", args.tree), &error, next_step(&error.0.reason));
+            let next = match error.0.reason.as_str() {
+                // The node has refused both kinds of scan.
+                "tree_kind" => "upgrade that node: its version cannot dump a multi-value tree",
+                reason => next_step(reason),
+            };
+            let failure = Failure::new(format!("cannot dump {}", args.tree), &error, next);
             let exit = if error.0.reason == "no_such_tree" { Exit::No } else { Exit::Failed };
             (error.0.reason, failure.with_exit(exit))
         }

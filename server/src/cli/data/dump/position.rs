@@ -27,7 +27,7 @@ pub(super) struct Job {
     pub output: Format,
 }
 
-/// A point in the output, just after an entry.
+/// A point in the output, just after an entry. In a multi-value tree, that is the last value of its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mark {
     /// The key of that entry; empty before the first.

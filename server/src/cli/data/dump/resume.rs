@@ -20,6 +20,8 @@ use std::time::Duration;
 use calamus_client::{
     Change, Client, Position, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent, WatchFrom, range,
 };
+use calamus_engine::tree::btree::TreeKind;
+use calamus_replication::error::reason;
 
 use super::position::Progress;
 
@@ -27,12 +29,12 @@ use super::position::Progress;
 const HEARTBEAT: Duration = Duration::from_millis(50);
 
 /// Starts a scan at the key of the last mark that is still valid, and moves `progress` to that scan's snapshot.
-pub(super) async fn scan_rest(client: &Client, progress: &mut Progress) -> Result<ScanStream, ReadError> {
+pub(super) async fn scan_rest(client: &Client, progress: &mut Progress) -> Result<(ScanStream, TreeKind), ReadError> {
     loop {
         let job = &progress.job;
         let start = progress.marks.last().map_or(&job.start, |mark| &mark.key);
         let options = ScanOptions { range: range::between(start.clone(), job.end.clone()), ..ScanOptions::default() };
-        let scan = client.scan(&job.tree, options).await?;
+        let (scan, kind) = scan_either_kind(client, &job.tree, options).await?;
         let (timeline, txn_id) = (scan.read_point().timeline, scan.read_point().txn_id);
         let valid = if timeline == progress.timeline && txn_id >= progress.txn_id {
             unchanged_marks(client, progress, txn_id).await.unwrap_or(0)
@@ -41,9 +43,23 @@ pub(super) async fn scan_rest(client: &Client, progress: &mut Progress) -> Resul
         };
         (progress.timeline, progress.txn_id) = (timeline, txn_id);
         if valid == progress.marks.len() {
-            return Ok(scan);
+            return Ok((scan, kind));
         }
         progress.marks.truncate(valid);
+    }
+}
+
+/// Only a refused scan shows the kind of a tree.
+async fn scan_either_kind(
+    client: &Client,
+    tree: &str,
+    options: ScanOptions,
+) -> Result<(ScanStream, TreeKind), ReadError> {
+    match client.scan(tree, options.clone()).await {
+        Err(error) if error.0.reason == reason::TREE_KIND => {
+            Ok((client.scan_values(tree, options).await?, TreeKind::Multi))
+        }
+        plain => Ok((plain?, TreeKind::Plain)),
     }
 }
 
@@ -60,7 +76,11 @@ async fn unchanged_marks(client: &Client, progress: &Progress, until: u64) -> Re
         {
             for (_, change) in txn.changes() {
                 valid = match change {
-                    Change::Put { key, .. } | Change::Delete { key } => {
+                    Change::Put { key, .. }
+                    | Change::Delete { key }
+                    | Change::ValueAdded { key, .. }
+                    | Change::ValueRemoved { key, .. }
+                    | Change::ValuesRemoved { key, .. } => {
                         marks[..valid].partition_point(|mark| mark.key[..] < key[..])
                     }
                     _ => 0,

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
+use calamus_engine::tree::btree::TreeKind;
 
 use super::keys::{Keys, LastSeen};
 use super::reader::Reader;
@@ -133,7 +134,9 @@ impl Batches {
         };
         let Some(mut batch) = next else { return Ok(None) };
         batch.number = self.number;
-        for document in &mut batch.documents {
+        // In a multi-value tree no value replaces another, so equal keys need no order.
+        let has_order = self.reader.kind() != TreeKind::Multi;
+        for document in batch.documents.iter_mut().filter(|_| has_order) {
             let here = LastSeen { line: document.line, batch: batch.number };
             if let Some(earlier) = self.keys.note(&document.key, here) {
                 document.earlier_line = Some(earlier.line);

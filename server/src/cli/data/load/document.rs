@@ -91,6 +91,11 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
     if fields.contains_key("calamus_dump") {
         return "this is a dump: load it with --entries instead of --key".to_owned();
     }
+    let has = |name: &str| fields.contains_key(name) || fields.contains_key(&format!("{name}_hex"));
+    if has("key") && has("value") {
+        return "these are entries of a tree: load them with --entries; to keep each whole line, use --key key"
+            .to_owned();
+    }
     let in_list = |path: String| format!("if the documents are in the list `{path}`: jq -c '{path}[]' FILE");
     if let Some(path) = list(&fields, 0) {
         return in_list(path);

@@ -1,9 +1,10 @@
 //! Reads entries as `dump` and `scan --json` write them, and checks that a dump is whole.
 
+use calamus_engine::tree::btree::TreeKind;
 use serde::Deserialize;
 
 use crate::cli::data::bytes::from_json;
-use crate::cli::data::dump::format::ENTRIES_FORMAT;
+use crate::cli::data::dump::format::{MULTI_VALUE_FORMAT, PLAIN_FORMAT};
 use crate::cli::data::input::Diagnosis;
 
 const FORM: &str =
@@ -40,12 +41,10 @@ impl Line {
     }
 
     /// Returns the entry, if the line is one. `in_dump` counts the entries of the dump that has begun and not ended.
-    pub fn entry(self, in_dump: &mut Option<u64>) -> Result<Option<Entry>, Diagnosis> {
+    /// A dump must be of the `kind` of tree that is being loaded.
+    pub fn entry(self, in_dump: &mut Option<u64>, kind: TreeKind) -> Result<Option<Entry>, Diagnosis> {
         if let Some(Begin { format }) = self.calamus_dump {
-            if format != ENTRIES_FORMAT {
-                let what = format!("this dump has format {format}, and this program reads format {ENTRIES_FORMAT}");
-                return Err(Diagnosis::new(what, "load it with the version of calamus that wrote it"));
-            }
+            check_format(format, kind)?;
             return check_ended(in_dump.replace(0)).map(|()| None);
         }
         if let Some(End { entries }) = self.calamus_dump_end {
@@ -58,6 +57,24 @@ impl Line {
         }
         *in_dump = in_dump.map(|entries| entries + 1);
         Ok(Some((bytes("key", self.key, self.key_hex)?, bytes("value", self.value, self.value_hex)?)))
+    }
+}
+
+fn check_format(format: u32, kind: TreeKind) -> Result<(), Diagnosis> {
+    match (format, kind == TreeKind::Multi) {
+        (PLAIN_FORMAT, false) | (MULTI_VALUE_FORMAT, true) => Ok(()),
+        (PLAIN_FORMAT, true) => Err(Diagnosis::new(
+            "this dump is of a plain tree, and the load is for a multi-value tree",
+            "load it by itself, without --multi-value",
+        )),
+        (MULTI_VALUE_FORMAT, false) => Err(Diagnosis::new(
+            "this dump is of a multi-value tree, and the load is for a plain tree",
+            "load it by itself, with --multi-value",
+        )),
+        _ => Err(Diagnosis::new(
+            format!("this dump has format {format}, and this program reads formats up to {MULTI_VALUE_FORMAT}"),
+            "load it with the version of calamus that wrote it",
+        )),
     }
 }
 

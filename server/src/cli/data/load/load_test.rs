@@ -110,7 +110,7 @@ async fn a_dump_that_is_not_whole_is_refused() {
         (&[begin, entry, begin, entry, end], "line 3: the dump is cut off"),
         (&[begin, end], "written with 1 entries, but has 0"),
         (&[entry, end], "its first line is missing"),
-        (&[&begin.replace('1', "2")], "has format 2"),
+        (&[&begin.replace('1', "3")], "has format 3"),
     ] {
         let message = load(&fake, lines.concat().as_bytes(), &["--entries"]).await.1.unwrap();
         assert!(message.contains(cause), "{message}");

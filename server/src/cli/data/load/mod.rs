@@ -1,13 +1,15 @@
 //! `calamus load FILE --tree T --key FIELD`
 //!
-//! Each JSON document or CSV row becomes a value, and one of its fields becomes the key. With `--entries`, the input has
-//! the keys and values themselves. Several workers send batches concurrently, one transaction per batch. Guarantees:
+//! Each JSON document or CSV row becomes a value, and one of its fields becomes the key. A dump, or an input with
+//! `--entries`, has the keys and values themselves. Several workers send batches concurrently, one transaction per batch.
+//! Guarantees:
 //! - A batch is validated before it is sent. A bad line ends the load before its batch, and the error names the line.
 //! - A batch is retried until it commits. A session ensures that it runs only once.
 //! - If documents share a key, the last one in the file wins, and the duplicates are counted: see `send`.
 //! - The position file advances only over batches that are *all* acknowledged.
 
 mod batches;
+mod beginning;
 mod document;
 mod entries;
 mod keys;
@@ -25,6 +27,7 @@ use std::io;
 use std::path::PathBuf;
 
 use calamus_client::{Client, Outcome, TxnError};
+use calamus_engine::tree::btree::TreeKind;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -58,12 +61,16 @@ pub struct LoadArgs {
     /// The tree to load the documents into.
     #[arg(long)]
     tree: String,
-    /// The field or CSV column to use as each document's key. A field must be a string or an integer.
-    #[arg(long, value_name = "FIELD", required_unless_present = "entries")]
+    /// The field or CSV column to use as each document's key. A field must be a string or an integer. A dump needs
+    /// neither this nor --entries.
+    #[arg(long, value_name = "FIELD")]
     key: Option<String>,
     /// Load keys and values byte for byte: the output of `dump` or `scan --json`, or CSV with the columns key and value.
     #[arg(long, conflicts_with = "key")]
     entries: bool,
+    /// As --entries, but add each value to its key's set in a multi-value tree. A dump of such a tree does not need this.
+    #[arg(long, conflicts_with = "key")]
+    multi_value: bool,
     /// The input is CSV with this separator: ',', ';', '|' or tab. By default, the header shows it.
     #[arg(long, value_parser = spreadsheet::separator, value_name = "CHARACTER")]
     separator: Option<u8>,
@@ -127,19 +134,33 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     let bar = progress(args, &input, &position);
     let plain = (args.position.is_some() && input.is_plain).then(|| PrefixHash::new(&input.file));
     let plain = plain.transpose().map_err(|error| unreadable(args, &error))?;
-    let sender = send::Sender { client, args, acknowledged, plain, bar: bar.clone() };
     let (source, loaded) = (input.source.clone(), position.offset);
     let place = if loaded <= MAX_REREAD_BYTES { TextOffset::default() } else { position.place() };
     // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client keeps the file's order.
     let may_sort = input.file_bytes.is_some() && args.position.is_none() && args.clients > 1;
-    let reading = Reading { key: args.key.as_deref(), separator: args.separator, is_guarded: args.from_spreadsheet };
+    let reading = Reading {
+        key: args.key.as_deref(),
+        separator: args.separator,
+        is_guarded: args.from_spreadsheet,
+        is_multi_value: args.multi_value,
+        must_be_dump: args.key.is_none() && !args.entries && !args.multi_value,
+    };
     let (summary, stopped) = match Reader::open(input.buffer(), &source, reading, place) {
         Ok(reader) => {
             let usual = if matches!(reader, Reader::Documents { .. }) { DOCUMENTS_PER_BATCH } else { ROWS_PER_BATCH };
             let (limits, header_line) = (Limits::new(args.batch.unwrap_or(usual), args.clients), reader.header_line());
+            let kind = reader.kind();
+            // The sort spreads the documents of one key over many batches, but the values of one key belong together.
+            let may_sort = may_sort && kind != TreeKind::Multi;
+            let sender = send::Sender { client, args, kind, acknowledged, plain, bar: bar.clone() };
             let batches = |keys: Keys| Batches::new(reader, limits, keys, loaded).sorting(may_sort);
             let (summary, stopped) = sender.send_all(batches, position).await;
             (Summary { header_line, ..summary }, stopped)
+        }
+        Err(error @ InputError::Line { .. }) if reading.must_be_dump => {
+            bar.finish_and_clear();
+            let refused = finish(args, &source.name, &Summary::new(position.lines), Some(LoadError::Input(error)));
+            return refused.map_err(|failure| failure.with_exit(Exit::Usage));
         }
         Err(error) => (Summary::new(position.lines), Some(LoadError::Input(error))),
     };
@@ -151,7 +172,8 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
 fn position(client: &Client, args: &LoadArgs, input: &Input) -> Result<Position, Failure> {
     let Some(path) = &args.position else { return Ok(Position::default()) };
     let guard = if args.from_spreadsheet { " --from-spreadsheet" } else { "" };
-    let key = format!("{}{guard}", args.key.as_deref().unwrap_or("--entries"));
+    let entries = if args.multi_value { "--multi-value" } else { "--entries" };
+    let key = format!("{}{guard}", args.key.as_deref().unwrap_or(entries));
     let begin = Position::of(&input.file, &args.tree, &key, &client.topology().cluster_id);
     let begin = begin.map_err(|error| unreadable(args, &error))?;
     Position::resume(path, begin, &input.file, input.is_plain).map_err(|why| {
@@ -210,6 +232,9 @@ fn finish(args: &LoadArgs, file: &str, summary: &Summary, stopped: Option<LoadEr
             let unknown = error.outcome() == Outcome::Unknown;
             let what = format!("{file}, {lines}: {error}");
             let first = match next_step(&error.failure().reason) {
+                _ if error.failure().reason == "tree_kind" => {
+                    "name a new tree; or, to add entries to a multi-value tree, use --multi-value"
+                }
                 "" => "fix the cause",
                 step => step,
             };

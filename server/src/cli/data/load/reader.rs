@@ -1,11 +1,13 @@
 //! Turns the input into keys and values, whatever its format.
 
-use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind};
 
 use super::batches::Document;
+use super::beginning::Beginning;
 use super::document;
 use super::entries::{self, Line};
 use crate::cli::data::bytes::push_json_string;
+use crate::cli::data::dump::format::{MULTI_VALUE_COLUMN, PLAIN_COLUMN};
 use crate::cli::data::input::csv::{Columns, Recognised, Row, Table};
 use crate::cli::data::input::{Buffer, Diagnosis, Documents, InputError, InputSource, TextOffset};
 use crate::cli::data::spreadsheet::unguard;
@@ -18,6 +20,10 @@ pub(super) struct Reading<'a> {
     pub separator: Option<u8>,
     /// Whether cells have the apostrophes of `dump --for-spreadsheet`.
     pub is_guarded: bool,
+    /// Whether the entries are for a multi-value tree, even if the input does not say so.
+    pub is_multi_value: bool,
+    /// The user has said nothing about the keys, so only what `dump` writes is taken.
+    pub must_be_dump: bool,
 }
 
 /// A source of keys and values.
@@ -31,6 +37,7 @@ pub(super) enum Reader {
     Entries {
         documents: Documents,
         in_dump: Option<u64>,
+        kind: TreeKind,
     },
     Table {
         table: Table,
@@ -40,22 +47,48 @@ pub(super) enum Reader {
 
 impl Reader {
     /// Recognises the format, and moves to `place`.
-    pub fn open(text: Buffer, source: &InputSource, how: Reading<'_>, place: TextOffset) -> Result<Reader, InputError> {
-        let columns = how.key.map_or(Columns::KeyAndValue, Columns::Including);
+    pub fn open(
+        mut text: Buffer,
+        source: &InputSource,
+        how: Reading<'_>,
+        place: TextOffset,
+    ) -> Result<Reader, InputError> {
+        let beginning = if how.key.is_none() { Beginning::of(&mut text)? } else { Beginning::Other };
+        let is_of_multi_value_tree = matches!(beginning, Beginning::MultiValueDump | Beginning::MultiValueTable);
+        let kind = if how.is_multi_value || is_of_multi_value_tree { TreeKind::Multi } else { TreeKind::Plain };
+        let columns = match how.key {
+            Some(name) => Columns::Including(name),
+            None if beginning == Beginning::MultiValueTable => Columns::KeyAndMultiValue,
+            None => Columns::KeyAndValue,
+        };
         let mut text = match Table::recognise(text, source, columns, how.separator)? {
             Recognised::Other(text) => text,
             Recognised::Table(mut table) => {
                 table.text.skip_to(place)?;
-                return Ok(Reader::Table { layout: Layout::new(&table, how), table });
+                return Ok(Reader::Table { layout: Layout::new(&table, how, columns, kind), table });
             }
         };
+        if how.must_be_dump && !matches!(beginning, Beginning::Dump | Beginning::MultiValueDump) {
+            let what = "this is not a dump, so the load must be told where the keys are".to_owned();
+            let next = "for documents, name the field of the key with --key FIELD; for keys with values, add --entries";
+            return Err(InputError::Line { line: 1, what, next: next.to_owned() });
+        }
         text.skip_to(place)?;
         // An object may exceed the value limit, to allow for whitespace, escapes and hex digits.
         let documents = |values: usize| Documents::new(text, source.clone(), values * MAX_VALUE_BYTES);
         Ok(match how.key {
             Some(field) => Reader::Documents { documents: documents(4), field: field.to_owned() },
-            None => Reader::Entries { documents: documents(9), in_dump: place.in_dump },
+            None => Reader::Entries { documents: documents(9), in_dump: place.in_dump, kind },
         })
+    }
+
+    /// The kind of tree that the input is for.
+    pub fn kind(&self) -> TreeKind {
+        match self {
+            Reader::Documents { .. } => TreeKind::Plain,
+            Reader::Entries { kind, .. } => *kind,
+            Reader::Table { layout, .. } => layout.kind,
+        }
     }
 
     /// The line of the header, if the input is a table.
@@ -83,7 +116,7 @@ impl Reader {
     pub fn next(&mut self) -> Result<Option<(Document, TextOffset)>, InputError> {
         match self {
             Reader::Documents { documents, field } => next_document(documents, field),
-            Reader::Entries { documents, in_dump } => next_entry(documents, in_dump),
+            Reader::Entries { documents, in_dump, kind } => next_entry(documents, in_dump, *kind),
             Reader::Table { table, layout } => table.next(|row| layout.document(&row)),
         }
     }
@@ -99,6 +132,7 @@ fn next_document(documents: &mut Documents, field: &str) -> Result<Option<(Docum
 fn next_entry(
     documents: &mut Documents,
     in_dump: &mut Option<u64>,
+    kind: TreeKind,
 ) -> Result<Option<(Document, TextOffset)>, InputError> {
     loop {
         let (line, parsed) = match documents.next_line(|text| Line::parse(text).ok()) {
@@ -112,7 +146,8 @@ fn next_entry(
             },
         };
         let invalid = |cause| documents.invalid(line, cause);
-        if let Some((key, value)) = parsed.and_then(|parsed| parsed.entry(in_dump)).map_err(invalid)? {
+        if let Some((key, value)) = parsed.and_then(|parsed| parsed.entry(in_dump, kind)).map_err(invalid)? {
+            check_value(&value, kind).map_err(invalid)?;
             let document = checked(key, value, line, ("field", "key")).map_err(invalid)?;
             return Ok(Some((document, TextOffset { in_dump: *in_dump, ..documents.place() })));
         }
@@ -124,7 +159,10 @@ pub(super) struct Layout {
     key: usize,
     key_name: String,
     value: Value,
+    kind: TreeKind,
     is_guarded: bool,
+    /// Whether the user has left open what an apostrophe before a formula means.
+    may_be_guarded: bool,
 }
 
 enum Value {
@@ -135,19 +173,27 @@ enum Value {
 }
 
 impl Layout {
-    fn new(table: &Table, how: Reading<'_>) -> Layout {
+    fn new(table: &Table, how: Reading<'_>, columns: Columns<'_>, kind: TreeKind) -> Layout {
         let member = |(number, (column, name)): (usize, (usize, &str))| {
             let mut before = vec![if number == 0 { b'{' } else { b',' }];
             push_json_string(&mut before, name);
             before.push(b':');
             (column, before)
         };
-        let value = match how.key {
-            Some(_) => Value::Object(table.columns().enumerate().map(member).collect()),
-            None => Value::Cell(table.column("value")),
+        let value = match columns {
+            Columns::Including(_) => Value::Object(table.columns().enumerate().map(member).collect()),
+            Columns::KeyAndValue => Value::Cell(table.column(PLAIN_COLUMN)),
+            Columns::KeyAndMultiValue => Value::Cell(table.column(MULTI_VALUE_COLUMN)),
         };
         let key_name = how.key.unwrap_or("key");
-        Layout { key: table.column(key_name), key_name: key_name.to_owned(), value, is_guarded: how.is_guarded }
+        Layout {
+            key: table.column(key_name),
+            key_name: key_name.to_owned(),
+            value,
+            kind,
+            is_guarded: how.is_guarded,
+            may_be_guarded: how.must_be_dump && !how.is_guarded,
+        }
     }
 
     fn document(&self, row: &Row<'_>) -> Result<Document, Diagnosis> {
@@ -166,12 +212,29 @@ impl Layout {
                 object
             }
         };
-        checked(owned(self.key), value, row.line, ("column", &self.key_name))
+        let key = owned(self.key);
+        if self.may_be_guarded && (unguard(&key) != key || unguard(&value) != value) {
+            return Err(Diagnosis::new(
+                "a cell begins with an apostrophe that `dump --for-spreadsheet` may have added",
+                "add --from-spreadsheet to remove such apostrophes, or --entries to keep them",
+            ));
+        }
+        check_value(&value, self.kind)?;
+        checked(key, value, row.line, ("column", &self.key_name))
     }
 
     fn restored<'a>(&self, cell: &'a [u8]) -> &'a [u8] {
         if self.is_guarded { unguard(cell) } else { cell }
     }
+}
+
+/// Checks the narrower limits that a value has in a multi-value tree.
+fn check_value(value: &[u8], kind: TreeKind) -> Result<(), Diagnosis> {
+    if kind != TreeKind::Multi || (1..=MAX_KEY_BYTES).contains(&value.len()) {
+        return Ok(());
+    }
+    let what = format!("the value has {} bytes; in a multi-value tree it has 1 to {MAX_KEY_BYTES}", value.len());
+    Err(Diagnosis::new(what, "change or remove this entry"))
 }
 
 /// Checks the limits of a key and a value. The key comes from the `kind` of place with this `name`.

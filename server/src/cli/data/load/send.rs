@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_client::FailureKind::{Timeout, Unavailable};
-use calamus_client::{Client, Committed, OpResult, Session, Txn, TxnError};
+use calamus_client::{Client, Committed, Op, OpResult, Session, Txn, TxnError};
+use calamus_engine::tree::btree::TreeKind;
 use indicatif::ProgressBar;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
@@ -43,6 +44,7 @@ const STOPPED: u64 = u64::MAX;
 pub(super) struct Sender<'a> {
     pub client: &'a Client,
     pub args: &'a LoadArgs,
+    pub kind: TreeKind,
     pub acknowledged: Option<File>,
     /// Present if there is a position file and the input is uncompressed UTF-8.
     pub plain: Option<PrefixHash>,
@@ -89,6 +91,7 @@ impl Sender<'_> {
                 client: self.client.clone(),
                 session: sessions.get(number / CLIENTS_PER_SESSION).cloned(),
                 tree: self.args.tree.clone(),
+                kind: self.kind,
                 give_up: Duration::from_secs_f64(self.args.give_up),
                 acknowledged: acknowledged.clone(),
             };
@@ -167,6 +170,7 @@ struct Worker {
     client: Client,
     session: Option<Session>,
     tree: String,
+    kind: TreeKind,
     give_up: Duration,
     /// The first batch that is not acknowledged.
     acknowledged: watch::Receiver<u64>,
@@ -193,8 +197,11 @@ impl Worker {
             if next.is_ok_and(|next| next == STOPPED) {
                 return;
             }
-            let put = |txn: Txn, document: &Document| txn.put(&self.tree, document.key.clone(), document.value.clone());
-            let txn = batch.documents.iter().fold(Txn::new().idempotent().deadline(self.give_up), put);
+            let write = |txn: Txn, Document { key, value, .. }: &Document| match self.kind {
+                TreeKind::Multi => txn.then(Op::add_value(&self.tree, key, value)),
+                TreeKind::Plain => txn.put(&self.tree, key.clone(), value.clone()),
+            };
+            let txn = batch.documents.iter().fold(Txn::new().idempotent().deadline(self.give_up), write);
             let begun = Instant::now();
             let result = match &self.session {
                 Some(session) => session.txn(txn).await,

@@ -15,6 +15,7 @@ use super::documents::{BOM, END_OF_FILE, invalid_utf8};
 use super::json::ScanError;
 use super::{Buffer, Diagnosis, InputError, InputSource, TextOffset, formats};
 use crate::cli::data::bytes::{escape, shorten};
+use crate::cli::data::dump::format::{MULTI_VALUE_COLUMN, PLAIN_COLUMN};
 
 /// The header must end within this many bytes.
 const SEARCH_BYTES: usize = 256 << 10;
@@ -28,13 +29,16 @@ pub enum Columns<'a> {
     Including(&'a str),
     /// `key` and `value`, and no others.
     KeyAndValue,
+    /// `key` and `multi_value`, and no others.
+    KeyAndMultiValue,
 }
 
 impl Columns<'_> {
     fn names(&self) -> &[&str] {
         match self {
             Columns::Including(name) => std::slice::from_ref(name),
-            Columns::KeyAndValue => &["key", "value"],
+            Columns::KeyAndValue => &["key", PLAIN_COLUMN],
+            Columns::KeyAndMultiValue => &["key", MULTI_VALUE_COLUMN],
         }
     }
 
@@ -42,17 +46,25 @@ impl Columns<'_> {
     fn objection(self, header: &Header) -> Option<Diagnosis> {
         let list = header.list();
         let has_all = self.names().iter().all(|name| header.column(name).is_some());
+        let has_two = header.named().count() == 2;
+        let has = |name| header.column(name).is_some();
+        let is_of_dump = has_two && has("key") && (has(PLAIN_COLUMN) || has(MULTI_VALUE_COLUMN));
         let (what, next) = match self {
             Columns::Including(_) if has_all => return None,
+            Columns::Including(key) if is_of_dump => (
+                format!("there is no column `{key}`"),
+                format!("this is a dump, with the columns {list}: load it with --entries instead of --key"),
+            ),
             Columns::Including(key) => (
                 format!("there is no column `{key}`"),
                 format!("name another one with --key, or add a header row; this row has: {list}"),
             ),
-            Columns::KeyAndValue if has_all && header.named().count() == 2 => {
-                return None;
-            }
-            Columns::KeyAndValue => (
-                format!("--entries needs the columns `key` and `value` and no others, but this row has: {list}"),
+            Columns::KeyAndValue | Columns::KeyAndMultiValue if has_all && has_two => return None,
+            Columns::KeyAndValue | Columns::KeyAndMultiValue => (
+                format!(
+                    "entries need the columns `key` and `{}` and no others, but this row has: {list}",
+                    self.names()[1]
+                ),
                 "load a table with --key COLUMN, or add the header row key,value".to_owned(),
             ),
         };
