@@ -165,6 +165,32 @@ export const steps = {
     await tab.press("Close");
   },
 
+  async "pages through a multi-value tree, and adds and removes a value"({ cluster, tab }) {
+    const rows = [...ORDERS.map((order) => `${order},paid`), ...ORDERS.map((order) => `all,${order}`)];
+    await cluster.run(["load", "--tree", "tags"], ["key,multi_value", ...rows].join("\n"));
+    await tab.openTree("tags");
+    await tab.lists(["all", ...ORDERS.slice(0, 49)]);
+    await tab.press("Next");
+    await tab.lists(ORDERS.slice(49, 99));
+    await tab.press("Previous");
+    await tab.press("all");
+    await shows(tab.entry, /120 values.*eu\/049/);
+    await tab.press("Next");
+    await shows(tab.entry, /eu\/050.*us\/099/);
+    await tab.look("values");
+    await tab.press("Close");
+
+    await tab.press("eu/000");
+    await tab.type("Value", "sent\\n");
+    await tab.press("Add value");
+    await shows(tab.entry, "2 values");
+    await tab.entry.getByRole("button", { name: "Remove", exact: true }).first().click();
+    await tab.press("Remove it");
+    await shows(tab.entry, /1 value.*Removed/);
+    assert.equal(await cluster.run(["values", "list", "tags", "eu/000"]), "eu/000\tsent\\n\n");
+    await tab.press("Close");
+  },
+
   async "reads large values a few at a time, and downloads one whole"({ cluster, tab }) {
     for (const key of ["a", "b"]) await cluster.put("large", key, LARGE);
     await tab.openTree("large");

@@ -34,7 +34,7 @@ macro_rules! console_files {
 /// The console: path, content type and content. A new module needs its name here.
 const FILES: &[(&str, &str, &[u8])] = console_files! {
     "bytes" "charts" "cluster" "data" "dom" "entry" "format" "frames" "health" "json" "main" "paging" "protobuf"
-    "rights" "rpc" "sign-in" "spans" "value"
+    "rights" "rpc" "sign-in" "spans" "value" "values"
 };
 
 /// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.

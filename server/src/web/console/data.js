@@ -5,7 +5,9 @@ import { VERBATIM, button, empty, field, fill, form, h, notice, panel, patch, sm
 import { EntryDialog } from "./entry.js";
 import { NONE, count, counted, messageOf, size, treeName } from "./format.js";
 import { readPage } from "./paging.js";
+import { reasonOf } from "./rpc.js";
 import { ALL, clip, from, isAll, withPrefix } from "./spans.js";
+import { ValuesDialog, readKeys } from "./values.js";
 
 /** @typedef {import("./protobuf.js").Message} Message */
 /** @typedef {import("./paging.js").Cursor} Cursor */
@@ -16,6 +18,19 @@ const FIRST_PAGE = { bounds: ALL, reverse: false };
 
 /** @param {string} tree */
 const addressOf = (tree) => `#data?${new URLSearchParams({ tree })}`;
+
+/**
+ * Only a refused scan shows that a tree is a multi-value tree.
+ * @type {typeof readPage}
+ */
+async function readEitherKind(connection, query, cursor) {
+  try {
+    return await readPage(connection, query, cursor);
+  } catch (error) {
+    if (reasonOf(error) !== "tree_kind") throw error;
+    return readKeys(connection, query, cursor);
+  }
+}
 
 export class DataBrowser {
   /** @type {Message[]} */
@@ -94,6 +109,7 @@ export class DataBrowser {
   open(tree) {
     if (tree !== this.#tree) {
       [this.#tree, this.#within, this.#cursor] = [tree, ALL, FIRST_PAGE];
+      this.#page = { rows: [] };
       this.#key.value = this.#prefix.value = this.#from.value = "";
       fill(this.#rows, empty("Reading…"));
       fill(this.#extent);
@@ -113,6 +129,14 @@ export class DataBrowser {
     const onChange = (/** @type {string} */ tree) =>
       tree === this.#tree ? this.#refresh() : location.assign(addressOf(tree));
     return new EntryDialog(this.connection, this.rights, this.#consistency, onChange);
+  }
+
+  /** @param {Uint8Array} key */
+  #openKey(key) {
+    const tree = this.#tree ?? "";
+    if (!this.#page.isMultiValue) return this.#dialog().open(tree, key);
+    const place = { tree, key, consistency: this.#consistency, mayChange: this.rights.mayChange(tree, key) };
+    new ValuesDialog(this.connection, place, () => this.#refresh());
   }
 
   async #refresh() {
@@ -169,7 +193,7 @@ export class DataBrowser {
     try {
       const key = unescape(this.#key.value);
       fill(this.#problem);
-      this.#dialog().open(this.#tree ?? "", key);
+      this.#openKey(key);
     } catch (error) {
       this.#complain(error);
     }
@@ -197,12 +221,14 @@ export class DataBrowser {
     const readable = this.rights.spans("read", tree);
     const query = { tree, spans: clip(readable, this.#within), consistency: this.#consistency };
     this.#rows.ariaBusy = "true";
-    const page = await readPage(this.connection, query, cursor).catch((error) => {
+    const page = await readEitherKind(this.connection, query, cursor).catch((error) => {
       if (read === this.#reads) this.#complain(error);
     });
     if (read !== this.#reads) return;
     this.#rows.ariaBusy = null;
     [this.#cursor, this.#page] = [cursor, page ?? { rows: [] }];
+    // A value is added in the dialog of its key.
+    if (page?.isMultiValue) this.#add.hidden = true;
     this.#previous.disabled = !page?.previous;
     this.#next.disabled = !page?.next;
     // The rows are patched, so that the focus can return to one when its dialog closes.
@@ -218,16 +244,28 @@ export class DataBrowser {
 
   /** @param {EventTarget | null} target */
   #openRow(target) {
-    if (target instanceof HTMLButtonElement) this.#dialog().open(this.#tree ?? "", unescape(target.value));
+    if (target instanceof HTMLButtonElement) this.#openKey(unescape(target.value));
   }
 
   /** @param {Page} page */
-  #table({ rows }) {
+  #table({ rows, isMultiValue }) {
     if (!rows.length) return empty("No entries here.");
+    const link = (/** @type {import("./paging.js").Row} */ { key }) =>
+      h("button", { class: "link", value: escape(key) }, escape(key));
+    if (isMultiValue)
+      return table(
+        "rows",
+        [
+          ["Key", link, "code"],
+          ["Values", (row) => count(row.size), "number"],
+          ["Version", (row) => String(row.version), "number wide"],
+        ],
+        rows,
+      );
     return table(
       "rows",
       [
-        ["Key", ({ key }) => h("button", { class: "link", value: escape(key) }, escape(key)), "code"],
+        ["Key", link, "code"],
         ["Value", (row) => escape(row.beginning) + (row.size > row.beginning.length ? "…" : ""), "code beginning"],
         ["Size", (row) => size(row.size), "number wide"],
         ["Version", (row) => String(row.version), "number wide"],

@@ -5,8 +5,11 @@ import { after, before, clip, from } from "./spans.js";
 /** @typedef {import("./spans.js").Span} Span */
 /** @typedef {{key: Uint8Array, version: bigint, size: number, beginning: Uint8Array}} Row */
 /** @typedef {{tree: string, spans: Span[], consistency: string}} Query the spans are sorted */
-/** @typedef {{bounds: Span, reverse: boolean}} Cursor the first or, in reverse, the last page within the bounds */
-/** @typedef {{rows: Row[], previous?: Cursor, next?: Cursor}} Page */
+/**
+ * The first or, in reverse, the last page within the bounds. Only a multi-value tree needs the `earlier` page.
+ * @typedef {{bounds: Span, reverse: boolean, earlier?: Cursor}} Cursor
+ */
+/** @typedef {{rows: Row[], previous?: Cursor, next?: Cursor, isMultiValue?: boolean}} Page */
 
 const PAGE_ROWS = 50;
 const PAGE_BYTES = 8 << 20;
