@@ -21,6 +21,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::error::{Refusal, status_of};
+use crate::figures::Proposals;
 use crate::host::{Host, Permit};
 use crate::layer::{Command, EtcdLayer, Reply, Request};
 use crate::store::{Budget, State, View};
@@ -78,6 +79,7 @@ struct Shared {
     ids: ResponseHeader,
     leadership: watch::Receiver<Leadership>,
     hub: Hub,
+    proposals: Proposals,
     /// The newest transaction that this node has acknowledged. etcd's members have applied what they acknowledge, so
     /// local reads wait for it.
     acknowledged: AtomicU64,
@@ -123,6 +125,7 @@ impl Etcd {
             ids,
             leadership: node.leadership(),
             hub: Hub::default(),
+            proposals: Proposals::default(),
             acknowledged: AtomicU64::new(0),
             long_reads: Arc::new(Semaphore::new(LONG_READS)),
             is_leaderless: watch::Sender::new(false),
@@ -148,6 +151,10 @@ impl Etcd {
 
     pub(crate) fn hub(&self) -> &Hub {
         &self.0.hub
+    }
+
+    pub(crate) fn proposals(&self) -> &Proposals {
+        &self.0.proposals
     }
 
     /// The number of watchers that this node serves.
@@ -240,7 +247,8 @@ impl Etcd {
                 checked => checked,
             };
             request.policy = checked?;
-            match self.send(&request).await {
+            let proposal = self.proposals().begin(&request);
+            match proposal.end(self.send(&request).await) {
                 Err(status) if Refusal::OLD_POLICY.is(&status) => drop(Box::pin(self.snapshot(false)).await?),
                 reply => break reply?,
             }

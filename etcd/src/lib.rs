@@ -8,7 +8,8 @@
 //!
 //! | module | role |
 //! | --- | --- |
-//! | [`http`] | the JSON gateway and the v2 keys API, as clients of the gRPC services |
+//! | [`http`] | the JSON gateway and the v2 keys API, as clients of the gRPC services; the pages for probes |
+//! | `figures` | what is counted for the host's metrics |
 //! | `services` | the gRPC services |
 //! | `watch` | watch streams, and the hub that feeds them |
 //! | `front`, `rights` | [`Etcd`]: snapshots, calls of the layer, retries; the rights that they need |
@@ -20,6 +21,7 @@
 
 mod check;
 mod error;
+mod figures;
 mod front;
 mod host;
 pub mod http;
@@ -34,6 +36,7 @@ mod watch;
 use bytes::Bytes;
 
 pub use error::{Refusal, status_of};
+pub use figures::{Figures, ProposalCounts};
 pub use front::{Etcd, Options};
 pub use host::{Host, MemberChange, Permit, Rights, Visitor};
 pub use layer::{EtcdLayer, Reply, Request, Retention};

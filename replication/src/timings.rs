@@ -42,6 +42,8 @@ pub struct FrameTrace {
 pub(crate) struct Timings {
     pub is_off: AtomicBool,
     pub apply_times: Histogram,
+    /// From queuing a frame for the journal until it is durable.
+    pub durable_times: Histogram,
     recent: Mutex<Recent>,
 }
 
@@ -87,7 +89,11 @@ impl Timings {
     pub fn synced(&self, last: LogId) {
         self.update(|recent, now| {
             let new = recent.up_to(last).take_while(|frame| frame.synced.is_none());
-            new.for_each(|frame| frame.synced = Some(now - frame.appended));
+            for frame in new {
+                let took = now - frame.appended;
+                frame.synced = Some(took);
+                self.durable_times.record_time(took);
+            }
         });
     }
 

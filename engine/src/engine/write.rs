@@ -220,7 +220,7 @@ impl Core {
             reserve_bytes: self.reserve.held(),
             reserve_wanted_bytes: self.reserve.wanted(),
             needed_bytes,
-            level: SpaceLevel::Normal,
+            ..Space::default()
         };
         let mut space = space.with_level(&self.options.space, largest);
         // A quota or a copy-on-write file system may allow less than the reported free space. So a write that ran out
@@ -229,6 +229,9 @@ impl Core {
             space.level = SpaceLevel::Full;
         } else if self.checkpoint_found_no_space.load(Ordering::Relaxed) {
             space.level = space.level.max(SpaceLevel::DeletesOnly);
+        }
+        if space.level != SpaceLevel::Normal {
+            space.growth_bytes = 0;
         }
         space
     }

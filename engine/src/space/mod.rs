@@ -144,6 +144,8 @@ pub struct Space {
     pub needed_bytes: u64,
     /// The resulting level.
     pub level: SpaceLevel,
+    /// The bytes by which the database may grow before the level is no longer normal.
+    pub growth_bytes: u64,
 }
 
 impl Space {
@@ -163,6 +165,7 @@ impl Space {
             available if available < mark(options.high_bytes) => SpaceLevel::NoGrowth,
             _ => SpaceLevel::Normal,
         };
+        self.growth_bytes = self.room_bytes().saturating_sub(mark(options.high_bytes).max(largest_bytes));
         self
     }
 }

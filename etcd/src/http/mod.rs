@@ -1,4 +1,4 @@
-//! etcd over HTTP/1.1: the JSON gateway, the v2 keys API, `/version` and `/health`.
+//! etcd over HTTP/1.1: the JSON gateway, the v2 keys API, and the pages for probes.
 //!
 //! Both APIs are clients of the gRPC services, inside the process. So their calls pass the host's admission like any
 //! other, with the same rights, limits, metrics and audit log.
@@ -7,6 +7,7 @@
 //! Browsers name the site in `Origin` or `Sec-Fetch-Site`, and such requests are refused.
 
 mod gateway;
+mod probes;
 mod v2;
 
 use std::convert::Infallible;
@@ -16,12 +17,12 @@ use http_body_util::{BodyExt, Full, Limited};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
-use tonic::codegen::http::{Method, Request, Response, StatusCode};
+use tonic::codegen::http::{Request, Response, StatusCode};
 use tonic::{Extensions, Status};
 use tower::util::BoxCloneSyncService;
 
 pub use self::gateway::error_page;
-use crate::VERSION;
+pub use self::probes::Probe;
 use crate::front::Etcd;
 
 /// The host's gRPC services, behind its admission.
@@ -42,7 +43,7 @@ impl Http {
         Http { etcd, grpc, has_v2 }
     }
 
-    /// Whether a path is one of etcd's.
+    /// Whether a path is one of etcd's. That leaves out `/livez` and `/readyz`, which the host shares: see [`Probe`].
     #[must_use]
     pub fn serves(path: &str) -> bool {
         matches!(path, "/version" | "/health")
@@ -51,36 +52,23 @@ impl Http {
 
     /// Answers a request. Its extensions are passed on to the gRPC calls that it makes.
     pub async fn answer(self, request: Request<Body>) -> Response<Body> {
+        if let Some(probe) = Probe::of(request.uri()) {
+            let method = request.method().clone();
+            return probe.answer(&self.etcd, &method, None).await.map(whole);
+        }
         let (path, headers) = (request.uri().path(), request.headers());
         let is_from_page =
             headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|site| site != "none");
-        match path {
-            "/version" | "/health" if request.method() != Method::GET => {
-                json_page(StatusCode::METHOD_NOT_ALLOWED, &json!({"message": "this page takes GET"}))
-            }
-            "/version" => {
-                json_page(StatusCode::OK, &json!({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION}))
-            }
-            "/health" => self.health(request.uri().query().unwrap_or_default().contains("serializable=true")).await,
-            _ if is_from_page => error_page(&Status::permission_denied("a web page may not call etcd's API")),
-            _ if !path.starts_with("/v2/") => self.gateway(request).await.unwrap_or_else(|status| error_page(&status)),
-            _ if self.has_v2 => self.v2(request).await,
-            _ => json_page(
-                StatusCode::NOT_IMPLEMENTED,
-                &json!({"message": "the v2 API is off; use v3, or serve --etcd-v2"}),
-            ),
+        if is_from_page {
+            return error_page(&Status::permission_denied("a web page may not call etcd's API"));
         }
-    }
-
-    async fn health(&self, is_serializable: bool) -> Response<Body> {
-        let reason = match self.etcd.alarms() {
-            Err(status) => status.message().to_owned(),
-            Ok(alarms) if !alarms.is_empty() => format!("ALARM {}", alarms[0].alarm().as_str_name()),
-            Ok(_) if !is_serializable && !self.etcd.node().reaches_quorum().await => "RAFT NO LEADER".to_owned(),
-            Ok(_) => String::new(),
-        };
-        let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        json_page(status, &json!({"health": reason.is_empty().to_string(), "reason": reason}))
+        if !path.starts_with("/v2/") {
+            return self.gateway(request).await.unwrap_or_else(|status| error_page(&status));
+        }
+        if self.has_v2 {
+            return self.v2(request).await;
+        }
+        json_page(StatusCode::NOT_IMPLEMENTED, &json!({"message": "the v2 API is off; use v3, or serve --etcd-v2"}))
     }
 
     /// Reads a body, in which values take up to three times their size.
@@ -108,7 +96,7 @@ impl Origin {
     }
 }
 
-fn page(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
+fn page<B>(status: StatusCode, content_type: &'static str, body: B) -> Response<B> {
     let response = Response::builder().status(status).header(CONTENT_TYPE, content_type);
     response
         .header(X_CONTENT_TYPE_OPTIONS, "nosniff")

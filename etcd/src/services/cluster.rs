@@ -87,6 +87,8 @@ impl Maintenance for Etcd {
         self.open(request).await?;
         let status = self.node().status();
         let leader = self.node().members().into_iter().find(|member| member.name == status.leader);
+        let leader = leader.filter(|_| self.node().has_live_leader());
+        let quota = (status.page_count * PAGE_BYTES as u64).saturating_add(self.node().engine().space().growth_bytes);
         let alarms = self.alarms()?.into_iter();
         let alarms = alarms.map(|alarm| format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name()));
         let no_leader = leader.is_none().then(|| Status::from(Refusal::NO_LEADER).message().to_owned());
@@ -101,6 +103,7 @@ impl Maintenance for Etcd {
             raft_applied_index: status.applied.map_or(0, |position| position.index),
             errors: no_leader.into_iter().chain(alarms).collect(),
             db_size_in_use: bytes(status.page_count.saturating_sub(status.free_pages)),
+            db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
             is_learner: !status.voter,
             storage_version: VERSION.to_owned(),
             ..StatusResponse::default()

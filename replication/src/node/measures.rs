@@ -1,5 +1,6 @@
 //! What a [`Node`] measures, for metrics and live views.
 
+use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::{Node, SHUT_DOWN};
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
 use crate::raft::core::RaftRole;
+use crate::raft::links;
 use crate::timings::FrameTrace;
 
 /// How another member follows this node. Unless this node leads, it does not answer and has no lag.
@@ -31,7 +33,68 @@ pub struct PeerLag {
     pub round_trips: Distribution,
 }
 
+/// What has passed between this node and another member, since this node started.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PeerLink {
+    /// The member's raft id.
+    pub raft_id: u64,
+    /// The size of the frames, heartbeats, forwarded transactions, seedings and answers that this node has sent to it.
+    pub sent_bytes: u64,
+    /// The same for what this node has received from it.
+    pub received_bytes: u64,
+    /// Whether it has answered the last ping of [`Node::ping_members`].
+    pub answers: bool,
+    /// The pings that it has not answered.
+    pub failed_pings: u64,
+    /// The times in which it has answered the others, in microseconds.
+    pub round_trips: Distribution,
+}
+
 impl Node {
+    /// Pings each other member about once a second, for [`Self::peer_links`]. It pauses while tracing is off.
+    pub async fn ping_members(&self) -> Infallible {
+        links::ping_members(&self.core().peers).await
+    }
+
+    /// The link to each other member.
+    #[must_use]
+    pub fn peer_links(&self) -> Vec<PeerLink> {
+        let peers = &self.core().peers;
+        let others = self.members().into_iter().filter(|member| member.raft_id != peers.this().0);
+        let link_to = |raft_id| {
+            peers.links.with(RaftId(raft_id), |link| PeerLink {
+                raft_id,
+                sent_bytes: link.sent_bytes,
+                received_bytes: link.received_bytes,
+                answers: link.answers,
+                failed_pings: link.failed_pings,
+                round_trips: link.round_trips.read(),
+            })
+        };
+        others.map(|member| link_to(member.raft_id)).collect()
+    }
+
+    /// Whether this node has heard from its leader, or as leader from a quorum, within the longest election timeout.
+    /// The status still names a leader that was lost, until another one is elected.
+    #[must_use]
+    pub fn has_live_leader(&self) -> bool {
+        let core = self.core();
+        match core.role() {
+            RaftRole::Elected { .. } => core.leads_a_quorum(),
+            RaftRole::Following { leader: Some(_), .. } => {
+                core.leader_contact.silent_for() < core.config.election_timeout.end
+            }
+            RaftRole::Following { leader: None, .. } | RaftRole::Stopped { .. } => false,
+        }
+    }
+
+    /// How long frames took from their arrival in the journal's queue until they were durable here, in microseconds.
+    #[must_use]
+    pub fn durable_times(&self) -> Distribution {
+        self.core().peers.timings.durable_times.read()
+    }
+
     /// Stops or resumes tracing frames, which also measures round trips and apply times.
     pub fn set_tracing(&self, is_on: bool) {
         self.core().peers.timings.is_off.store(!is_on, Ordering::Relaxed);

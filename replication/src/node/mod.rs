@@ -197,8 +197,12 @@ impl Node {
         match self.wait_for_leader().await {
             Leadership::Leading { .. } => self.inner.merger.submit_as(request, None, system).await,
             Leadership::Following { leader: Some(leader), .. } => {
+                let links = &self.core().peers.links;
+                links.sent(leader.raft_id, &request);
                 let answer = self.inner.forwarding.send(&leader, request, system);
-                unless_superseded(self.leadership(), &leader, answer).await
+                let response = unless_superseded(self.leadership(), &leader, answer).await?;
+                links.received(leader.raft_id, &response);
+                Ok(response)
             }
             Leadership::Following { leader: None, .. } => Err(TxnError::not_committed(
                 reason::NO_LEADER,

@@ -125,6 +125,7 @@ impl RaftService {
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
         self.core.leader_contact.touch();
+        self.core.peers.links.received_append(from, &message);
         let previous = message.previous.map(types::plain_log_id_from_wire);
         let frames = chain.take(previous, message.previous_chain, message.frames)?;
         let newest = frames.last().map(|frame| frame.log_id().term.0);
@@ -146,11 +147,13 @@ impl RaftService {
 
     fn append_response(&self, result: append_response::Result) -> wire::AppendResponse {
         let space = self.core.peers.spaces.own();
-        wire::AppendResponse {
+        let response = wire::AppendResponse {
             result: Some(result),
             free_disk_bytes: space.free_bytes.unwrap_or(0),
             space_level: number_of(space.level),
-        }
+        };
+        self.core.peers.links.answered_append(&response);
+        response
     }
 
     pub(super) fn stream_response(&self, result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
@@ -414,8 +417,11 @@ impl wire::raft_server::Raft for RaftService {
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<TxnResponse> {
         self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
-        self.check(message.envelope.as_ref())?;
-        (self.forwarder)(message).await.map(Response::new)
+        let from = self.check(message.envelope.as_ref())?;
+        self.core.peers.links.received(from, &message);
+        let response = (self.forwarder)(message).await?;
+        self.core.peers.links.sent(from, &response);
+        Ok(Response::new(response))
     }
 
     async fn install_snapshot(

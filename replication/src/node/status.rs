@@ -3,8 +3,9 @@
 use std::time::SystemTime;
 
 use calamus_disk::ids::LogId;
-use calamus_engine::replica::Shortage;
+use calamus_engine::replica::{Engine, EngineStatus, Shortage};
 use calamus_engine::store::damage::Damage;
+use calamus_engine::tree::alloc::Allocator;
 use calamus_proto::v1::{Aim, NodeStatus, Position, Role, Seeding};
 use openraft::ServerState;
 
@@ -39,6 +40,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         _ => Role::Follower,
     };
     let damaged = engine.damaged();
+    let (page_count, free_pages) = count_pages(engine, &counters);
     let stopped = counters.failed.is_some() || matches!(core.role(), RaftRole::Stopped { .. });
     let working = !stopped && waits_for.is_none() && !core.was_removed() && node.seeding().progress().is_none();
     NodeStatus {
@@ -59,8 +61,8 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         purged: position(log.last_purged),
         applied_txn: applied.txn_id.0,
         digest: applied.digest.to_string(),
-        page_count: counters.page_count,
-        free_pages: counters.free_pages.unwrap_or(0),
+        page_count,
+        free_pages,
         journal_bytes: counters.journal_bytes,
         version_bytes: counters.version_bytes as u64,
         checkpoints: counters.checkpoints,
@@ -101,6 +103,20 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         working: Some(working),
         clock_micros: Some(crate::leader::merger::WallClock::system().micros()),
     }
+}
+
+/// The pages of the data file, and the free ones among them.
+///
+/// Only a node that executes transactions keeps an allocator. Any other node counts the bits of the bitmaps, which is one
+/// page for each 512 MiB of the file. While a bitmap is damaged, no page counts as free.
+fn count_pages(engine: &Engine, counters: &EngineStatus) -> (u64, u64) {
+    if let Some(free_pages) = counters.free_pages {
+        return (counters.page_count, free_pages);
+    }
+    let snapshot = engine.read();
+    let page_count = snapshot.view().superblock.page_count;
+    let free_pages = Allocator::load(&snapshot, page_count).map_or(0, |allocator| allocator.free_pages());
+    (page_count.into(), free_pages.into())
 }
 
 /// The maximum number of damaged parts that a status lists.

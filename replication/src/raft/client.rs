@@ -351,7 +351,7 @@ fn append_to_wire(
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> wire::AppendRequest {
     let previous = request.prev_log_id.as_ref().map(types::to_log_id);
-    wire::AppendRequest {
+    let message = wire::AppendRequest {
         envelope: shared.peers.envelope(target),
         vote: Some(types::vote_to_wire(&request.vote)),
         previous: previous.map(types::plain_log_id_to_wire),
@@ -362,7 +362,9 @@ fn append_to_wire(
             .map(|entry| types::frame_to_wire(entry.frame.as_ref().expect("entries are read from the journal")))
             .collect(),
         committed: request.leader_commit.as_ref().map(types::log_id_to_wire),
-    }
+    };
+    shared.peers.links.sent(target, &message);
+    message
 }
 
 async fn pump<S>(
@@ -466,6 +468,7 @@ pub(super) struct ClientContext {
 impl ClientContext {
     /// Records the space level and log position that a response reports.
     pub(super) fn note_response(&self, peer: RaftId, response: &wire::AppendResponse) {
+        self.peers.links.received(peer, response);
         self.peers.spaces.record(peer.0, level_of(response.space_level));
         if let Some(append_response::Result::Matching(matching)) = &response.result {
             let matching = matching.log_id.map(types::plain_log_id_from_wire);

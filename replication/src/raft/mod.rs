@@ -27,6 +27,7 @@ pub(crate) mod budget;
 pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;
+pub(crate) mod links;
 pub(crate) mod log_store;
 pub mod peers;
 pub(crate) mod promises;

@@ -20,6 +20,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::addresses::AddressBook;
+use super::links::Links;
 use super::promises::Promises;
 use super::questions::Questions;
 use super::snapshot::PeerPositions;
@@ -85,6 +86,7 @@ pub struct Peers {
     pub(crate) spaces: Spaces,
     pub(crate) silence: Silence,
     pub(crate) timings: Arc<Timings>,
+    pub(crate) links: Links,
 }
 
 impl Peers {
@@ -108,6 +110,7 @@ impl Peers {
             spaces: Spaces::default(),
             silence: Silence::default(),
             timings: Arc::default(),
+            links: Links::default(),
         }
     }
 

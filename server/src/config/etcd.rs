@@ -28,6 +28,10 @@ pub(crate) struct EtcdConfig {
     /// As --etcd, and also the part of the v2 API that Patroni's driver `etcd` needs.
     #[arg(long, env = "CALAMUS_ETCD_V2", value_parser = FalseyValueParser::new())]
     pub etcd_v2: bool,
+    /// With etcd's API, answer a plain /livez and /readyz as etcd does: with "ok", and a node that does not vote is not
+    /// ready.
+    #[arg(long, env = "CALAMUS_ETCD_PROBES", value_parser = FalseyValueParser::new())]
+    pub etcd_probes: bool,
     /// While this node leads, compact the history to this age or length, such as 1h or 10000revisions. Default: only
     /// when a client asks.
     #[arg(long, env = "CALAMUS_ETCD_RETENTION", value_name = "LIMIT")]
@@ -50,6 +54,7 @@ impl Default for EtcdConfig {
             etcd_listen: None,
             etcd_advertise: None,
             etcd_v2: false,
+            etcd_probes: false,
             etcd_retention: None,
             etcd_progress_ms: DEFAULT_PROGRESS_MS,
             etcd_request_kib: DEFAULT_REQUEST_KIB,

@@ -96,6 +96,7 @@ pub fn add_services(
     let cluster = ClusterService { node: node.clone(), wishes, access: access.clone(), targets: targets.clone() };
     let etcd = monitor.etcd.get_or_init(|| Etcd::new(node, Arc::new(NodeHost { users: users(), cluster }), options));
     monitor.calls.has_etcd.store(true, Ordering::Relaxed);
+    monitor.has_etcd_probes.store(flags.etcd_probes, Ordering::Relaxed);
     etcd.add_to(routes).add_service(AuthServer::new(auth::EtcdAuth { etcd: etcd.clone(), users: users() }))
 }
 

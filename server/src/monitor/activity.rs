@@ -9,13 +9,16 @@ use calamus_proto::v1::{Acknowledgement, FollowerLag, FrameWay, Latency, Member,
 use calamus_replication::node::measures::PeerLag;
 use calamus_replication::timings::FrameTrace;
 
-use super::calls::Ending;
+use super::calls::CallResult;
 use super::{Monitor, process};
-use crate::access::calls::Call;
 
 /// Rates reach back to the oldest of this many samples.
 const SAMPLES: usize = 3;
 const FRAMES_SHOWN: usize = 12;
+/// The calls of both APIs that are shown as transactions, and as gets.
+const TXN_CALLS: &[&str] =
+    &["/calamus.v1.Kv/Txn", "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange"];
+const GET_CALLS: &[&str] = &["/calamus.v1.Kv/Get", "/etcdserverpb.KV/Range"];
 
 pub(super) type Samples = VecDeque<Sample>;
 
@@ -32,16 +35,32 @@ pub(super) struct Sample {
 
 impl Monitor {
     fn sample(&self) -> Sample {
-        let of_clients = self.calls.all().filter(|(call, _)| call.is_data());
-        let failures = of_clients.map(|(_, figures)| figures.endings());
+        let mut failures = 0;
+        for (_, figures) in self.calls.all().filter(|(call, _)| call.is_data()) {
+            let results = figures.results();
+            failures += results[CallResult::Failed as usize] + results[CallResult::Limited as usize];
+        }
         Sample {
             at: Instant::now(),
             applied_txn: self.node.engine().applied().txn_id.0,
-            failures: failures.map(|counts| counts[Ending::Failed as usize] + counts[Ending::Limited as usize]).sum(),
-            txns: self.calls.of(Call::txn()).times.read(),
-            gets: self.calls.of(Call::get()).times.read(),
+            failures,
+            txns: self.times_of(TXN_CALLS),
+            gets: self.times_of(GET_CALLS),
             syncs: self.node.engine().status().sync_times,
         }
+    }
+
+    /// The times of all calls with these paths.
+    fn times_of(&self, paths: &[&str]) -> Distribution {
+        let mut all = Distribution::default();
+        for (_, figures) in self.calls.all().filter(|(call, _)| paths.contains(&call.path)) {
+            let times = figures.times.read();
+            all.sum += times.sum;
+            for (total, count) in all.buckets.iter_mut().zip(times.buckets) {
+                *total += count;
+            }
+        }
+        all
     }
 
     pub(super) fn take_sample(&self) {
@@ -76,7 +95,7 @@ impl Monitor {
             failures_per_second: rate(now.failures, then.failures),
             waiting_txns: self.node.merger_stats().queued,
             connections: (self.count_connections)() as u64,
-            watchers: self.watches.count() as u64,
+            watchers: self.count_watchers() as u64,
             sessions: self.node.count_sessions().unwrap_or(0),
             memory_bytes: process::memory()[1],
             followers: followers.into_iter().map(follower).collect(),

@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use calamus_disk::histogram::Histogram;
 use calamus_proto::v1::LongCall;
 use calamus_replication::timings::{SlowLog, millis};
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use slab::Slab;
 use tonic::Code;
+use tonic::body::Body;
 
 use crate::access::caller::Who;
 use crate::access::calls::{CALLS, Call, Need};
@@ -20,9 +22,35 @@ use crate::access::calls::{CALLS, Call, Need};
 const LONG: Duration = Duration::from_secs(1);
 const LONG_CALLS_LISTED: usize = 10;
 
-/// How a call ended. These are fewer than gRPC's codes, so that every series can exist from the start.
+/// The number of gRPC's codes.
+pub const CODES: usize = Code::Unauthenticated as usize + 1;
+
+/// How a call ended: with one of gRPC's codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub struct Ending(Code);
+
+impl Ending {
+    pub fn of(code: Code) -> Ending {
+        Ending(code)
+    }
+
+    fn result(self) -> CallResult {
+        match self.0 {
+            Code::Ok => CallResult::Ok,
+            Code::InvalidArgument | Code::NotFound | Code::AlreadyExists => CallResult::Invalid,
+            Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => CallResult::Invalid,
+            Code::Unauthenticated | Code::PermissionDenied => CallResult::Denied,
+            Code::ResourceExhausted => CallResult::Limited,
+            Code::Unavailable | Code::Aborted | Code::DeadlineExceeded => CallResult::Failed,
+            Code::Unknown | Code::Internal | Code::DataLoss => CallResult::Failed,
+            Code::Cancelled => CallResult::Cancelled,
+        }
+    }
+}
+
+/// What an ending means for an operator. These are fewer than gRPC's codes, and so need fewer series.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallResult {
     Ok,
     /// The request is wrong.
     Invalid,
@@ -36,36 +64,43 @@ pub enum Ending {
     Cancelled,
 }
 
-impl Ending {
+impl CallResult {
     /// The value of the label `result` for each variant.
     pub const LABELS: [&str; 6] = ["ok", "invalid", "denied", "limited", "failed", "cancelled"];
-
-    pub fn of(code: Code) -> Ending {
-        match code {
-            Code::Ok => Ending::Ok,
-            Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition => Ending::Invalid,
-            Code::OutOfRange | Code::Unimplemented => Ending::Invalid,
-            Code::Unauthenticated | Code::PermissionDenied => Ending::Denied,
-            Code::ResourceExhausted => Ending::Limited,
-            Code::Unavailable | Code::Aborted | Code::DeadlineExceeded => Ending::Failed,
-            Code::Unknown | Code::Internal | Code::DataLoss => Ending::Failed,
-            Code::Cancelled => Ending::Cancelled,
-        }
-    }
 }
 
 /// The figures of one method.
 #[derive(Default)]
 pub struct Figures {
-    endings: [AtomicU64; Ending::LABELS.len()],
+    begun: AtomicU64,
+    /// The calls that have ended, by the number of their code.
+    codes: [AtomicU64; CODES],
     /// In microseconds. Streams have none.
     pub times: Histogram,
 }
 
 impl Figures {
-    /// The number of calls for each of [`Ending::LABELS`].
-    pub fn endings(&self) -> [u64; Ending::LABELS.len()] {
-        self.endings.each_ref().map(|count| count.load(Relaxed))
+    /// The calls that have begun, without those inside a `Kv.TxnStream`.
+    pub fn begun(&self) -> u64 {
+        self.begun.load(Relaxed)
+    }
+
+    /// The calls that have ended, by the number of their code.
+    pub fn codes(&self) -> [u64; CODES] {
+        self.codes.each_ref().map(|count| count.load(Relaxed))
+    }
+
+    /// The number of calls for each of [`CallResult::LABELS`].
+    pub fn results(&self) -> [u64; CallResult::LABELS.len()] {
+        let mut results = [0; CallResult::LABELS.len()];
+        for (number, count) in (0..).zip(self.codes()) {
+            results[Ending(Code::from_i32(number)).result() as usize] += count;
+        }
+        results
+    }
+
+    fn count(&self, Ending(code): Ending) {
+        self.codes[code as usize].fetch_add(1, Relaxed);
     }
 }
 
@@ -73,6 +108,9 @@ pub struct Calls {
     pub is_on: AtomicBool,
     pub has_etcd: AtomicBool,
     pub slow: SlowLog,
+    /// The size of the messages from and to etcd's clients.
+    pub etcd_received_bytes: AtomicU64,
+    pub etcd_sent_bytes: AtomicU64,
     /// In the order of [`CALLS`].
     figures: Vec<Figures>,
     running: Mutex<Slab<Running>>,
@@ -94,6 +132,8 @@ impl Default for Calls {
             is_on: AtomicBool::new(true),
             has_etcd: AtomicBool::new(false),
             slow: SlowLog::default(),
+            etcd_received_bytes: AtomicU64::new(0),
+            etcd_sent_bytes: AtomicU64::new(0),
             figures,
             running: Mutex::default(),
         }
@@ -113,7 +153,25 @@ impl Calls {
     /// Starts to measure a call, unless metrics are off.
     pub fn begin(self: &Arc<Self>, call: &'static Call, who: &Who, from: SocketAddr) -> Option<CallTimer> {
         let running = Running { call, who: who.clone(), from, began: self.now()? };
-        Some(CallTimer { calls: self.clone(), key: self.running.lock().insert(running), ending: Ending::Cancelled })
+        self.of(call).begun.fetch_add(1, Relaxed);
+        let key = self.running.lock().insert(running);
+        Some(CallTimer {
+            calls: self.clone(),
+            key,
+            is_of_etcd: call.need == Need::Etcd,
+            ending: Ending(Code::Cancelled),
+        })
+    }
+
+    /// Counts the bytes of a request of etcd's API as they arrive.
+    pub fn count_etcd_request(self: &Arc<Self>, body: Body) -> Body {
+        let calls = self.clone();
+        Body::new(body.map_frame(move |frame| {
+            if let Some(data) = frame.data_ref() {
+                calls.etcd_received_bytes.fetch_add(data.len() as u64, Relaxed);
+            }
+            frame
+        }))
     }
 
     /// The time, unless metrics are off.
@@ -121,14 +179,15 @@ impl Calls {
         self.is_on.load(Relaxed).then(Instant::now)
     }
 
-    /// Counts a call without timing it.
+    /// Counts a call that is refused as it begins.
     pub fn count(&self, call: &Call, ending: Ending) {
-        self.of(call).endings[ending as usize].fetch_add(1, Relaxed);
+        self.of(call).begun.fetch_add(1, Relaxed);
+        self.of(call).count(ending);
     }
 
     /// Counts and times a call that has just ended.
     pub fn end(&self, call: &Call, (who, from): (&Who, SocketAddr), began: Instant, ending: Ending) {
-        self.count(call, ending);
+        self.of(call).count(ending);
         if call.is_stream {
             return;
         }
@@ -137,7 +196,7 @@ impl Calls {
         // The other calls wait by design, for elections or for members.
         if let Some(left_out) = call.is_data().then(|| self.slow.admit(took)).flatten() {
             let (user, result) =
-                (Some(who.describe().0).filter(|name| !name.is_empty()), Ending::LABELS[ending as usize]);
+                (Some(who.describe().0).filter(|name| !name.is_empty()), CallResult::LABELS[ending.result() as usize]);
             tracing::warn!(call = call.name(), took_ms = millis(took), result, user, %from, left_out, "slow call");
         }
     }
@@ -170,7 +229,17 @@ impl Calls {
 pub struct CallTimer {
     calls: Arc<Calls>,
     key: usize,
+    is_of_etcd: bool,
     pub ending: Ending,
+}
+
+impl CallTimer {
+    /// Counts messages of the call's answer.
+    pub fn count_sent(&self, bytes: usize) {
+        if self.is_of_etcd {
+            self.calls.etcd_sent_bytes.fetch_add(bytes as u64, Relaxed);
+        }
+    }
 }
 
 impl Drop for CallTimer {
@@ -203,7 +272,7 @@ mod tests {
         assert_eq!(long, ["ann Kv.Get"; 2]);
         timers[0].ending = Ending::of(Code::NotFound);
         drop(timers);
-        assert_eq!((calls.of(get).endings(), calls.count_running()[get.number()]), ([0, 1, 0, 0, 0, 1], 0));
+        assert_eq!((calls.of(get).results(), calls.count_running()[get.number()]), ([0, 1, 0, 0, 0, 1], 0));
         assert_eq!([get, watch].map(|call| calls.of(call).times.read().count()), [2, 0]);
     }
 }

@@ -90,6 +90,12 @@ impl Page {
         self.each(name, help, [("", value)]);
     }
 
+    /// Adds a gauge without labels, even if its name ends with `_total`, as some of etcd's do.
+    pub fn gauge(&mut self, name: &str, help: &str, value: impl Number) {
+        self.describe(name, "gauge", help);
+        self.sample([name, ""], "", value.value());
+    }
+
     /// Adds a metric with a series for each set of [`labels`].
     pub fn each(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (impl AsRef<str>, impl Number)>) {
         self.describe(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help);
@@ -130,7 +136,7 @@ impl Page {
 
     fn describe(&mut self, name: &str, kind: &str, help: &str) {
         let is_open = self.format == Format::OpenMetrics;
-        let family = if is_open { name.trim_end_matches("_total") } else { name };
+        let family = if is_open && kind == "counter" { name.trim_end_matches("_total") } else { name };
         let _ = writeln!(self.text, "# HELP {family} {help}\n# TYPE {family} {kind}");
         if let Some((_, unit @ ("seconds" | "bytes"))) = family.rsplit_once('_').filter(|_| is_open) {
             let _ = writeln!(self.text, "# UNIT {family} {unit}");

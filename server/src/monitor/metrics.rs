@@ -10,7 +10,7 @@ use calamus_engine::replica::{EngineStatus, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::{NodeStatus, Position, Role, security};
 
-use super::calls::Ending;
+use super::calls::CallResult;
 use super::exposition::{BYTES, COUNTS, Format, Page, SECONDS, labels};
 use super::{Monitor, process};
 use crate::backup::schedule::{care, record};
@@ -30,11 +30,12 @@ impl Monitor {
         self.node_metrics(&mut page, &status);
         self.log_metrics(&mut page, &status);
         self.write_metrics(&mut page);
-        storage_metrics(&mut page, &engine);
+        storage_metrics(&mut page, &status, &engine);
         repair_metrics(&mut page, &status);
         self.backup_metrics(&mut page);
         self.client_metrics(&mut page);
         self.process_metrics(&mut page);
+        self.etcd_metrics(&mut page, &status, &engine);
         page.finish()
     }
 
@@ -53,7 +54,7 @@ impl Monitor {
             "calamus_members" = members.len(), "The members of the cluster.";
             "calamus_voters" = members.iter().filter(|member| member.voter).count(), "The members that vote.";
             "calamus_term" = status.term, "The Raft term. Each election raises it.";
-            "calamus_leader_changes_total" = self.leader_changes.load(Relaxed), "The leaders that this node has seen after its first.";
+            "calamus_leader_changes_total" = self.leaders_seen.load(Relaxed).saturating_sub(1), "The leaders that this node has seen after its first.";
             "calamus_elections_won_total" = self.elections_won.load(Relaxed), "The terms that this node has led.";
             "calamus_clock_timestamp_seconds" = unix(status.clock_micros()), "The node's wall clock.";
             "calamus_tls_required" = security.tls() == security::Tls::Required, "1 if the node refuses calls without TLS.";
@@ -161,14 +162,14 @@ impl Monitor {
         metrics! { page;
             "calamus_connections" = (self.count_connections)(), "The open connections of clients and peers.";
             "calamus_sessions" = self.node.count_sessions().map_or(f64::NAN, |count| count as f64), "The open sessions of the cluster.";
-            "calamus_watchers" = self.watches.count() + self.etcd.get().map_or(0, |etcd| etcd.watchers() as _), "The watches that this node serves, including etcd's watchers.";
+            "calamus_watchers" = self.count_watchers(), "The watches that this node serves, including etcd's watchers.";
             "calamus_watcher_lag_txns" = self.watches.largest_lag(), "The transactions that the slowest watch has yet to be sent.";
         }
         let methods: Vec<_> = self.calls.all().map(|(call, figures)| (call.label(), call, figures)).collect();
         let method = |name: &str| labels(&[("method", name)]);
         let endings = methods.iter().flat_map(|(name, _, figures)| {
             let series = |result| format!("method=\"{name}\",result=\"{result}\"");
-            Ending::LABELS.map(series).into_iter().zip(figures.endings())
+            CallResult::LABELS.map(series).into_iter().zip(figures.results())
         });
         page.each(
             "calamus_calls_total",
@@ -195,12 +196,12 @@ impl Monitor {
     }
 }
 
-fn storage_metrics(page: &mut Page, engine: &EngineStatus) {
+fn storage_metrics(page: &mut Page, status: &NodeStatus, engine: &EngineStatus) {
     let (space, oldest) = (&engine.space, engine.oldest_reader.as_ref());
     let levels = [SpaceLevel::NoGrowth, SpaceLevel::DeletesOnly, SpaceLevel::Full];
     metrics! { page;
-        "calamus_data_bytes" = engine.page_count * PAGE_BYTES as u64, "The length of the data file.";
-        "calamus_data_free_bytes" = engine.free_pages.unwrap_or(0) * PAGE_BYTES as u64, "The free pages in the data file; 0 on a follower.";
+        "calamus_data_bytes" = status.page_count * PAGE_BYTES as u64, "The length of the data file.";
+        "calamus_data_free_bytes" = status.free_pages * PAGE_BYTES as u64, "The free pages in the data file.";
         "calamus_generation" = engine.generation.0, "The generation in use. Each seeding begins a new one.";
         "calamus_journal_bytes" = engine.journal_bytes, "The journal that is kept on disk.";
         "calamus_journal_written_bytes_total" = engine.journal_bytes_written, "The bytes written to the journal.";

@@ -3,6 +3,7 @@
 //! ```text
 //! calls        counts and times all gRPC calls, and knows the running ones
 //! metrics      the catalogue of metrics
+//! etcd_metrics those with etcd's names
 //! exposition   their text, for Prometheus and OpenMetrics
 //! activity     recent rates, long calls and frames, for the console and `calamus top`
 //! process      what the kernel knows of this process
@@ -12,12 +13,13 @@
 
 mod activity;
 pub mod calls;
+mod etcd_metrics;
 pub mod exposition;
 mod metrics;
 mod process;
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -44,6 +46,8 @@ pub struct Monitor {
     pub watches: Watches,
     /// Set if the node serves etcd's API.
     pub etcd: OnceLock<calamus_etcd::Etcd>,
+    /// Whether a plain `/livez` or `/readyz` gets etcd's answer.
+    pub has_etcd_probes: AtomicBool,
     pub calls: Arc<Calls>,
     /// Why the node is not ready, while it is not.
     pub not_ready: Arc<Mutex<Option<String>>>,
@@ -52,7 +56,7 @@ pub struct Monitor {
     count_connections: Box<dyn Fn() -> usize + Send + Sync>,
     began: Instant,
     began_micros: u64,
-    leader_changes: AtomicU64,
+    leaders_seen: AtomicU64,
     elections_won: AtomicU64,
     samples: Mutex<Samples>,
     /// However many clients ask, they take one thread.
@@ -74,13 +78,14 @@ impl Monitor {
             runs,
             watches: Watches::new(node.clone()),
             etcd: OnceLock::new(),
+            has_etcd_probes: AtomicBool::new(false),
             calls: Arc::default(),
             not_ready: Arc::default(),
             settings: Mutex::default(),
             count_connections: Box::new(count_connections),
             began: Instant::now(),
             began_micros: crate::peer::clock::now_micros(),
-            leader_changes: AtomicU64::new(0),
+            leaders_seen: AtomicU64::new(0),
             elections_won: AtomicU64::new(0),
             samples: Mutex::default(),
             reader: Arc::new(Semaphore::new(1)),
@@ -96,7 +101,7 @@ impl Monitor {
         tokio::task::spawn_blocking(move || (read(&monitor), drop(turn)).0).await.ok()
     }
 
-    /// The background task that counts leaders, and takes the samples for the rates.
+    /// The background task that counts leaders, takes the samples for the rates, and pings the peers for etcd's metrics.
     pub async fn keep_current(self: &Arc<Self>) -> Infallible {
         let sample = async {
             loop {
@@ -104,7 +109,12 @@ impl Monitor {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
         };
-        tokio::join!(sample, self.count_leaders()).0
+        let ping = async {
+            if self.etcd.get().is_some() {
+                Box::pin(self.node.ping_members()).await;
+            }
+        };
+        tokio::join!(sample, self.count_leaders(), ping).0
     }
 
     async fn count_leaders(&self) {
@@ -116,7 +126,7 @@ impl Monitor {
                 Leadership::Stopped { .. } => (None, false),
             };
             if term > known {
-                self.leader_changes.fetch_add(known.is_some().into(), Ordering::Relaxed);
+                self.leaders_seen.fetch_add(1, Ordering::Relaxed);
                 self.elections_won.fetch_add(leads.into(), Ordering::Relaxed);
                 known = term;
             }
@@ -124,6 +134,11 @@ impl Monitor {
                 return;
             }
         }
+    }
+
+    /// The watches of both APIs.
+    fn count_watchers(&self) -> usize {
+        self.watches.count() + self.etcd.get().map_or(0, calamus_etcd::Etcd::watchers)
     }
 
     /// Changes the entry of one setting, and returns its previous value.

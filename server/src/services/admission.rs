@@ -126,6 +126,7 @@ impl Gate {
     /// Gives the handler what it needs of the admission, and counts the bytes of the request.
     fn prepare(&self, mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
         if admitted.call.need == Need::Etcd {
+            request = request.map(|body| self.calls.count_etcd_request(body));
             let from = client_address(origin_of(&request).1.address);
             let visit = Visit::new(&self.access, &admitted.caller, from, request.headers());
             if admitted.call.path.starts_with(crate::etcd::AUTH_PREFIX) {

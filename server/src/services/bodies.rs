@@ -64,6 +64,9 @@ impl Admitted {
         if self.call.is_read {
             self.caller.check_again()?;
         }
+        if let Some(timer) = &self.timer {
+            timer.count_sent(message.len());
+        }
         let Some(ticket) = &self.ticket else { return Ok(message) };
         // The answer to a write must not be lost.
         ticket.send(message, self.call.is_read).map_err(|error| self.caller.refuse(error))

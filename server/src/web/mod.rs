@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! mod        tells gRPC, gRPC-Web, etcd's JSON and pages apart
-//! pages      `/livez`, `/readyz`, `/metrics`, and the console's files
+//! pages      `/metrics`, and the console's files
+//! probes     `/livez` and `/readyz`: whether Calamus' answer or etcd's applies
 //! listener   the address of `--metrics-listen`
 //! console/   the console, a page that makes gRPC-Web calls
 //! ```
@@ -21,6 +22,7 @@
 
 pub mod listener;
 mod pages;
+mod probes;
 
 use std::convert::Infallible;
 use std::net::IpAddr;

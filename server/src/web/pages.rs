@@ -1,4 +1,4 @@
-//! `/livez`, `/readyz`, `/metrics`, and the console's files.
+//! `/metrics`, the console's files, and the way to the probes.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use calamus_replication::error::reason;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 
+use super::probes;
 use crate::access::Caller;
 use crate::access::caller::Proof;
 use crate::access::calls::SCRAPE;
@@ -41,8 +42,6 @@ const FILES: &[(&str, &str, &[u8])] = console_files! {
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const OPENING: &str = "this node is opening its directory";
-
 /// Answers a request on the node's own port. Past its address's limit, the answer has no content to hold.
 pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
     match origin_of(request).1.usage.begin_page() {
@@ -75,6 +74,9 @@ async fn permitted(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
 
 /// Answers probes and scrapes. There is no monitor until the node has opened its directory.
 pub async fn for_machines(monitor: Option<&Arc<Monitor>>, request: &Request<()>) -> Page {
+    if let Some(answer) = probes::as_etcd(monitor, request).await {
+        return answer;
+    }
     if !only_reads(request) {
         let mut refusal =
             text(StatusCode::METHOD_NOT_ALLOWED, "pages take GET; a gRPC call needs its content type and HTTP/2");
@@ -84,11 +86,8 @@ pub async fn for_machines(monitor: Option<&Arc<Monitor>>, request: &Request<()>)
     match (request.uri().path(), monitor) {
         // A node restarts itself when that helps. No restart from outside restores a quorum, or shortens a recovery.
         ("/livez", _) => text(StatusCode::OK, "alive"),
-        ("/readyz" | "/metrics", None) => text(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {OPENING}")),
-        ("/readyz", Some(monitor)) => match &*monitor.not_ready.lock() {
-            Some(why) => text(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {why}")),
-            None => text(StatusCode::OK, "ready"),
-        },
+        ("/readyz" | "/metrics", None) => probes::opening(),
+        ("/readyz", Some(monitor)) => probes::readiness(monitor),
         ("/metrics", Some(monitor)) => metrics(monitor, request).await,
         _ => text(StatusCode::NOT_FOUND, "there is no such page; try /metrics, /livez or /readyz"),
     }

@@ -312,7 +312,13 @@ impl Job {
         };
         let opened = tokio::time::timeout(config.seed_stall_limit / 2, client.seed(request)).await;
         let stream = opened.map_err(|_| SeedingError::Stalled(config.seed_stall_limit / 2))??.into_inner();
-        Ok(stream.map(|chunk| super::from_wire(chunk?)))
+        let peers = Arc::clone(&self.core.peers);
+        let from = RaftId(source.raft_id);
+        Ok(stream.map(move |chunk| {
+            let chunk = chunk?;
+            peers.links.received(from, &chunk);
+            super::from_wire(chunk)
+        }))
     }
 }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_disk::ids::LogId;
+use calamus_disk::ids::{LogId, RaftId};
 use calamus_engine::replica::Engine;
 use calamus_engine::replica::seed::{SeedError, SeedSource};
 use calamus_proto::raft::v1 as wire;
@@ -16,6 +16,7 @@ use tonic::Status;
 use super::pace::Pace;
 use super::wire::{resume_from_wire, to_wire};
 use crate::raft::core::Core;
+use crate::raft::links::Links;
 use crate::types::plain_log_id_from_wire;
 
 /// The default size of a chunk, in bytes.
@@ -44,8 +45,10 @@ pub(crate) async fn stream(
     }
     let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
     let hold_bytes = core.config.seed_hold_bytes;
+    let peers = Arc::clone(&core.peers);
     tokio::task::spawn_blocking(move || {
-        let pumped = begin(&engine, hold_bytes, &request).and_then(|source| pump(source, &pace, &request, &sender));
+        let source = begin(&engine, hold_bytes, &request);
+        let pumped = source.and_then(|source| pump(source, &pace, &peers.links, &request, &sender));
         if let Err(error) = pumped {
             tracing::warn!(%error, "seeding another node ended");
             // The receiver may have disconnected.
@@ -88,6 +91,7 @@ fn begin(engine: &Engine, hold_bytes: u64, request: &wire::SeedRequest) -> Resul
 fn pump(
     mut source: SeedSource,
     pace: &Pace,
+    links: &Links,
     request: &wire::SeedRequest,
     sender: &mpsc::Sender<Result<wire::SeedChunk, Status>>,
 ) -> Result<(), Status> {
@@ -95,6 +99,7 @@ fn pump(
         0 => CHUNK_BYTES,
         preferred => preferred.clamp(64 << 10, 4 << 20),
     };
+    let receiver = RaftId(request.envelope.as_ref().map_or(0, |envelope| envelope.from));
     pace.begins();
     while let Some(chunk) = source.next(chunk_bytes).map_err(|error| refusal(&error))? {
         let until = Instant::now() + pace.wait(chunk.carried_bytes(), Instant::now());
@@ -108,7 +113,9 @@ fn pump(
             }
             std::thread::sleep(left.min(POLL));
         }
-        if sender.blocking_send(Ok(to_wire(chunk))).is_err() {
+        let message = to_wire(chunk);
+        links.sent(receiver, &message);
+        if sender.blocking_send(Ok(message)).is_err() {
             return Ok(());
         }
     }

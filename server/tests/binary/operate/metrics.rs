@@ -63,7 +63,7 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
 #[test]
 fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
     let bed = BackupBed::new("full_every = '1day'");
-    let first = bed.node("n1", &["--bootstrap"]);
+    let first = bed.node("n1", &["--bootstrap", "--etcd"]);
     let _second = bed.node("n2", &["--join", &first.address]);
     let served: BTreeSet<_> =
         scrape(&first).into_keys().map(|series| series.split('{').next().unwrap().to_owned()).collect();
@@ -77,7 +77,9 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
     ] {
         let text = read(file);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let named: Vec<_> = words.filter(|word| word.starts_with("calamus_") || word.starts_with("process_")).collect();
+        let is_metric =
+            |word: &&str| ["calamus_", "process_", "etcd_", "grpc_server_"].iter().any(|start| word.starts_with(start));
+        let named: Vec<_> = words.filter(is_metric).collect();
         assert!(named.len() >= 10, "{file}");
         for name in named.into_iter().filter(|name| *name != "calamus_replication") {
             assert!(served.contains(name) || served.contains(&format!("{name}_bucket")), "{file} names {name}");

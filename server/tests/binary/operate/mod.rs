@@ -2,6 +2,8 @@
 
 mod care;
 mod config;
+mod etcd_metrics;
+mod etcd_probes;
 mod metrics;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,131 @@
+//! What passes between this node and each peer: bytes, round trips and failures. Only metrics read it.
+//!
+//! Bytes are counted for the messages that carry data, and for their answers: frames, heartbeats, forwarded transactions
+//! and seedings.
+//!
+//! Round trips and failures come from a ping. Followers send nothing to each other, an idle leader sends no frames, and
+//! the time of an append includes the peer's disk. The ping is a `Meet` without addresses, which touches neither the
+//! consensus nor the disk. It has a connection of its own, so it delays no vote and no heartbeat.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use calamus_disk::histogram::Histogram;
+use calamus_disk::ids::RaftId;
+use calamus_proto::raft::v1 as wire;
+use calamus_proto::raft::v1::raft_client::RaftClient;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use prost::Message;
+use tonic::transport::Channel;
+
+use super::peers::Peers;
+
+/// The pause between two rounds of pings.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// A ping without an answer has failed after this time.
+const PING_LIMIT: Duration = Duration::from_secs(3);
+
+/// The figures of one peer.
+#[derive(Default)]
+pub(crate) struct Link {
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+    pub failed_pings: u64,
+    /// Whether it has answered the last ping.
+    pub answers: bool,
+    /// In microseconds.
+    pub round_trips: Histogram,
+}
+
+/// The figures of all peers.
+#[derive(Default)]
+pub(crate) struct Links {
+    by_peer: Mutex<HashMap<RaftId, Link>>,
+    /// The raft id that has sent the last append or heartbeat. An answer does not name its recipient.
+    appender: AtomicU64,
+}
+
+impl Links {
+    /// Reads or changes the figures of `peer`.
+    pub fn with<T>(&self, peer: RaftId, visit: impl FnOnce(&mut Link) -> T) -> T {
+        visit(self.by_peer.lock().entry(peer).or_default())
+    }
+
+    pub fn sent(&self, to: RaftId, message: &impl Message) {
+        let bytes = message.encoded_len() as u64;
+        self.with(to, |link| link.sent_bytes += bytes);
+    }
+
+    pub fn received(&self, from: RaftId, message: &impl Message) {
+        let bytes = message.encoded_len() as u64;
+        self.with(from, |link| link.received_bytes += bytes);
+    }
+
+    pub fn received_append(&self, from: RaftId, request: &wire::AppendRequest) {
+        self.appender.store(from.0, Relaxed);
+        self.received(from, request);
+    }
+
+    pub fn answered_append(&self, response: &wire::AppendResponse) {
+        self.sent(RaftId(self.appender.load(Relaxed)), response);
+    }
+}
+
+/// A connection on which a peer has answered.
+struct Line {
+    address: String,
+    client: RaftClient<Channel>,
+}
+
+/// Pings the other members for ever, except while tracing is off.
+pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
+    let mut lines = HashMap::new();
+    loop {
+        let is_on = !peers.timings.is_off.load(Relaxed);
+        let members = peers.members().into_iter().map(|(id, _)| id);
+        let others = members.filter(|id| is_on && *id != peers.this());
+        let pings: Vec<_> = others.map(|id| measure(peers, id, lines.remove(&id))).collect();
+        lines = join_all(pings).await.into_iter().flatten().collect();
+        tokio::time::sleep(PING_INTERVAL).await;
+    }
+}
+
+/// Pings `peer` and records the result. Returns the connection for the next time, if the peer has answered.
+async fn measure(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(RaftId, Line)> {
+    let answered = tokio::time::timeout(PING_LIMIT, round_trip(peers, peer, line)).await.ok().flatten();
+    peers.links.with(peer, |link| {
+        link.answers = answered.is_some();
+        match &answered {
+            Some((_, took)) => link.round_trips.record_time(*took),
+            None => link.failed_pings += 1,
+        }
+    });
+    answered.map(|(line, _)| (peer, line))
+}
+
+async fn round_trip(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(Line, Duration)> {
+    let address = peers.way_to(peer)?;
+    let mut line = match line {
+        Some(line) if line.address == address => line,
+        _ => {
+            let mut client = peers.client_at(&address, PING_LIMIT).ok()?;
+            // The first ping includes the handshakes, so it is not timed.
+            ping(peers, peer, &mut client).await?;
+            Line { address, client }
+        }
+    };
+    let began = Instant::now();
+    ping(peers, peer, &mut line.client).await?;
+    Some((line, began.elapsed()))
+}
+
+/// Returns `None` unless `peer` itself answers.
+async fn ping(peers: &Peers, peer: RaftId, client: &mut RaftClient<Channel>) -> Option<()> {
+    let request = wire::MeetRequest { envelope: peers.envelope(peer), addresses: Vec::new() };
+    let answer = client.meet(request).await.ok()?;
+    (answer.get_ref().raft_id == peer.0).then_some(())
+}
