@@ -9,6 +9,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import etcd
 from faults import FAULTS
 from rig import LIMIT_SECONDS, MONITORING, RULES, Rig
 
@@ -32,11 +33,11 @@ def try_fault(rig: Rig, name: str, is_busy: bool) -> list[str]:
     return wrong + rig.missing_series()
 
 
-def run_dashboard_queries(rig: Rig) -> None:
+def run_dashboard_queries(rig: Rig, job: str) -> None:
     """Raises an error if Prometheus rejects a query."""
     for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
         for target in panel.get("targets", []):
-            rig.query(target["expr"].replace("$job", "calamus").replace("$__rate_interval", "1m"))
+            rig.query(target["expr"].replace("$job", job).replace("$__rate_interval", "1m"))
 
 
 def main(binary: str, *arguments: str) -> int:
@@ -44,18 +45,21 @@ def main(binary: str, *arguments: str) -> int:
     tried = {alert for _, alerts in FAULTS.values() for alert in alerts.split()}
     if unmatched := tried ^ set(re.findall(r"alert: Calamus(\w+)", RULES)):
         sys.exit(f"each alert needs a fault, and each fault a rule: {unmatched}")
-    if unknown := set(names) - set(FAULTS):
-        sys.exit(f"there is no fault {unknown}; there are {', '.join(FAULTS)}")
+    known = [*FAULTS, "etcd"]
+    if unknown := set(names) - set(known):
+        sys.exit(f"there is no fault {unknown}; there are {', '.join(known)}")
     failures = 0
-    for name in names or FAULTS:
+    for name in names or known:
         with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
-            rig = Rig(binary, Path(home), stack)
+            rules, job = (etcd.RULES, etcd.JOB) if name == "etcd" else (RULES, "calamus")
+            rig = Rig(binary, Path(home), stack, rules, job)
             try:
-                wrong = try_fault(rig, name, "--busy" in arguments)
-                run_dashboard_queries(rig)
+                wrong = etcd.try_alerts(rig) if name == "etcd" else try_fault(rig, name, "--busy" in arguments)
+                run_dashboard_queries(rig, job)
             except (OSError, RuntimeError) as error:
                 wrong = [repr(error), (rig.home / "log").read_text()[-3000:]]
-        print(f"{name:20}", f"WRONG: {'; '.join(wrong)}" if wrong else f"ok: {FAULTS[name][1] or 'none'}", flush=True)
+        alerts = " ".join(sorted(etcd.ALERTS)) if name == "etcd" else FAULTS[name][1]
+        print(f"{name:20}", f"WRONG: {'; '.join(wrong)}" if wrong else f"ok: {alerts or 'none'}", flush=True)
         failures += bool(wrong)
     return min(failures, 1)
 

@@ -40,12 +40,12 @@ def free_address() -> str:
 class Rig:
     """Prometheus runs with the rules' minutes turned into seconds. Their thresholds stay as they are."""
 
-    def __init__(self, binary: str, home: Path, stack: ExitStack) -> None:
+    def __init__(self, binary: str, home: Path, stack: ExitStack, rules: str, job_name: str) -> None:
         self.binary, self.home, self.stack = binary, home, stack
         self.targets, self.scraped = home / "targets.json", list[str]()
         self.targets.write_text("[]")
-        (home / "rules.yml").write_text(re.sub(r"(\[|for: )(\d+)m\b", r"\1\2s", RULES))
-        job = {"job_name": "calamus", "file_sd_configs": [{"files": [str(self.targets)]}]}
+        (home / "rules.yml").write_text(re.sub(r"""(\[|:|for"?: "?)(\d+)m\b""", r"\1\2s", rules))
+        job = {"job_name": job_name, "file_sd_configs": [{"files": [str(self.targets)]}]}
         intervals = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
         config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [job]}
         (home / "prometheus.yml").write_text(json.dumps(config))
@@ -90,6 +90,10 @@ class Rig:
         """The alerts that have fired at any time."""
         found = self.query('last_over_time(ALERTS{alertstate="firing"}[1h])')
         return {series["metric"]["alertname"].removeprefix("Calamus") for series in found}
+
+    def firing(self) -> set[str]:
+        """The alerts that fire now."""
+        return {series["metric"]["alertname"] for series in self.query('ALERTS{alertstate="firing"}')}
 
     def missing_series(self) -> list[str]:
         """The series that a node has had, but lacked when it was last scraped."""
