@@ -242,7 +242,7 @@ impl Core {
             reserve_bytes: self.reserve.held(),
             reserve_wanted_bytes: self.reserve.wanted(),
             needed_bytes,
-            level: SpaceLevel::Normal,
+            ..Space::default()
         };
         let mut space = space.with_level(&self.sizes().space, for_ordinary);
         // A quota or a copy-on-write file system may allow less than the reported free space. So a write that ran out
@@ -251,6 +251,9 @@ impl Core {
             space.level = SpaceLevel::Full;
         } else if self.checkpoint_found_no_space.load(Ordering::Relaxed) {
             space.level = space.level.max(SpaceLevel::DeletesOnly);
+        }
+        if space.level != SpaceLevel::Normal {
+            space.growth_bytes = 0;
         }
         space
     }

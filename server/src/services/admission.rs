@@ -136,6 +136,7 @@ impl Gate {
             request.extensions_mut().insert(admitted.account.clone());
         }
         if admitted.call.need == Need::Etcd {
+            request = request.map(|body| self.calls.count_etcd_request(body));
             let from = client_address(origin_of(&request).1.address);
             let visit = Visit::new(&self.access, &admitted.caller, from, request.headers());
             if admitted.call.path.starts_with(crate::etcd::AUTH_PREFIX) {

@@ -79,6 +79,9 @@ impl Admitted {
         if self.call.is_read {
             self.caller.check_again().map_err(|error| of_txn_error(&error))?;
         }
+        if let Some(timer) = &self.timer {
+            timer.count_sent(message.len());
+        }
         // The answer to a write must not be lost, and a stream goes at its client's pace.
         let may_refuse = self.call.is_read && !self.call.is_stream;
         outflow.begin(message, may_refuse).map_err(|shortage| refusal(shortage, Some(self.call), &self.caller))

@@ -15,6 +15,7 @@ use prost::Message;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::value_scan::ValueScan;
 use super::{get, memory, permitted, read_pool, scan, txn_stream};
 use crate::access::Caller;
 use crate::access::rights::{Action, Rights};
@@ -78,8 +79,9 @@ impl Kv for KvService {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
         require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
+        let values = ValueScan::asked_by(&request).map_err(|error| of_txn_error(&error))?;
         let account = Account::of(&request);
-        let started = scan::start(&self.node, &account, request.into_inner()).await;
+        let started = scan::start(&self.node, &account, request.into_inner(), values).await;
         started.map(|chunks| memory::respond(&account, chunks)).map_err(|error| of_txn_error(&error))
     }
 
