@@ -27,6 +27,7 @@ refusals! {
         DUPLICATE_KEY = "duplicate key given in txn request",
         INVALID_SORT = "invalid sort option",
         TOO_LARGE = "request is too large",
+        BAD_MEMBER_URLS = "given member URLs are invalid",
         USER_EMPTY = "user name is empty",
         ROLE_EMPTY = "role name is empty",
         AUTH_FAILED = "authentication failed, invalid user ID or password",
@@ -51,6 +52,9 @@ refusals! {
     }
     FailedPrecondition {
         LEASE_EXISTS = "lease already exists",
+        PEER_URL_EXISTS = "Peer URLs already exists",
+        NOT_ENOUGH_STARTED = "re-configuration failed due to not enough started members",
+        TOO_MANY_LEARNERS = "too many learner members in cluster",
         NOT_A_LEARNER = "can only promote a learner member",
         LEARNER_BEHIND = "can only promote a learner member which is in sync with leader",
         NO_ROOT_USER = "root user does not exist",
@@ -73,6 +77,7 @@ refusals! {
         STOPPED = "server stopped",
         TIMEOUT = "request timed out",
         LEADER_FAILED = "request timed out, possibly due to previous leader failure",
+        UNHEALTHY = "unhealthy cluster",
         IMPORTING = "an import is running, or was interrupted; run `calamus etcd import` to its end",
         DELETING = "a large delete is being completed",
     }

@@ -41,6 +41,8 @@ pub struct Options {
     pub max_request_bytes: usize,
     /// The most entries in each list of a transaction.
     pub max_txn_ops: usize,
+    /// `MemberAdd` refuses a learner while the cluster has this many.
+    pub max_learners: usize,
     /// How often an idle watcher that has asked for it is told the revision.
     pub progress_interval: Duration,
     /// The node's least election timeout. After three without a quorum, clients that require a leader are told so.
@@ -58,6 +60,7 @@ impl Default for Options {
         Options {
             max_request_bytes: 1536 << 10,
             max_txn_ops: 128,
+            max_learners: 1,
             progress_interval: Duration::from_secs(5),
             election_timeout: Duration::from_secs(1),
             scheme: "http",

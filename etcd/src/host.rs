@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use calamus_proto::etcd::importpb::Accounts;
-use calamus_proto::v1::Privilege;
+use calamus_proto::v1::{Member, Privilege};
 use tonic::Status;
 
 use crate::span::Span;
@@ -28,6 +28,16 @@ pub trait Host: Send + Sync + 'static {
 
     /// Changes the member of this name, through the leader.
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status>;
+
+    /// Adds an unstarted member, through the leader.
+    async fn add_member(&self, _member: Member) -> Result<(), Status> {
+        Err(Status::unimplemented("this server does not add members"))
+    }
+
+    /// Stores the member's new address, through the leader.
+    async fn move_member(&self, _member: Member) -> Result<(), Status> {
+        Err(Status::unimplemented("this server does not change the addresses of members"))
+    }
 }
 
 /// A change of the membership.

@@ -1,17 +1,12 @@
-//! `Cluster` and `Maintenance`.
-
-use std::time::Duration;
+//! `Maintenance`.
 
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
-use calamus_proto::etcd::etcdserverpb::cluster_server::Cluster;
 use calamus_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
 use calamus_proto::etcd::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeRequest,
-    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, Member, MemberAddRequest,
-    MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
-    MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, MoveLeaderRequest,
-    MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
 use calamus_proto::v1::{self, Privilege, TransferRequest};
 use futures::stream::BoxStream;
@@ -23,51 +18,8 @@ use super::{Answer, moving};
 use crate::VERSION;
 use crate::error::Refusal;
 use crate::front::Etcd;
-use crate::host::{MemberChange, Permit};
+use crate::host::Permit;
 use crate::layer::Command;
-
-#[tonic::async_trait]
-impl Cluster for Etcd {
-    async fn member_add(&self, _: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
-        Err(Status::unimplemented("a node of Calamus adds itself: start it with `calamus serve --etcd --join ADDRESS`"))
-    }
-
-    async fn member_update(&self, _: Request<MemberUpdateRequest>) -> Answer<MemberUpdateResponse> {
-        Err(Status::unimplemented("a node of Calamus announces its own address: restart it with --advertise"))
-    }
-
-    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Answer<MemberRemoveResponse> {
-        let (permit, MemberRemoveRequest { id }) = self.open(request).await?;
-        self.require(&permit, Privilege::Membership).await?;
-        let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
-        self.host().change_member(member.name, MemberChange::Remove).await?;
-        if id != self.node().engine().identity().raft_id.0 {
-            self.apply_members(|member| member.raft_id != id).await;
-        }
-        let members = self.members()?.into_iter().filter(|member| member.id != id).collect();
-        Ok(Response::new(MemberRemoveResponse { header: self.header(0), members }))
-    }
-
-    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Answer<MemberPromoteResponse> {
-        let (permit, MemberPromoteRequest { id }) = self.open(request).await?;
-        self.require(&permit, Privilege::Membership).await?;
-        let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
-        if member.voter {
-            return Err(Refusal::NOT_A_LEARNER.into());
-        }
-        self.host().change_member(member.name, MemberChange::Promote).await?;
-        self.apply_members(|member| member.raft_id != id || member.voter).await;
-        Ok(Response::new(MemberPromoteResponse { header: self.header(0), members: self.members()? }))
-    }
-
-    /// Needs no user, because clients look for the members before they sign in.
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
-        if self.open(request).await?.1.linearizable {
-            self.snapshot(false).await?;
-        }
-        Ok(Response::new(MemberListResponse { header: self.header(0), members: self.members()? }))
-    }
-}
 
 #[tonic::async_trait]
 impl Maintenance for Etcd {
@@ -153,38 +105,6 @@ impl Maintenance for Etcd {
 }
 
 impl Etcd {
-    fn member(&self, id: u64) -> Option<v1::Member> {
-        self.node().members().into_iter().find(|member| member.raft_id == id)
-    }
-
-    /// Waits a moment until this node has learnt of a committed change, as etcd's members do before they answer.
-    async fn apply_members(&self, holds: impl Fn(&v1::Member) -> bool) {
-        let applied = async {
-            while !self.node().members().iter().all(&holds) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let _ = tokio::time::timeout(self.options().election_timeout, applied).await;
-    }
-
-    pub(crate) fn members(&self) -> Result<Vec<Member>, Status> {
-        let urls = self.applied()?.state.urls;
-        let describe = |member: v1::Member| {
-            let own = format!("{}://{}", self.options().scheme, member.address);
-            let client_ur_ls = vec![urls.get(&member.raft_id).unwrap_or(&own).clone()];
-            Member {
-                id: member.raft_id,
-                name: member.name,
-                peer_ur_ls: vec![own],
-                client_ur_ls,
-                is_learner: !member.voter,
-            }
-        };
-        let mut members: Vec<_> = self.node().members().into_iter().map(describe).collect();
-        members.sort_by_key(|member| member.id);
-        Ok(members)
-    }
-
     /// The alarms that operators have raised, and NOSPACE while this node's disk refuses growth.
     pub(crate) fn alarms(&self) -> Result<Vec<AlarmMember>, Status> {
         let mut alarms = self.applied()?.state.alarms;

@@ -5,13 +5,15 @@
 //! | `kv` | `KV` and `Watch` |
 //! | `lease` | `Lease` |
 //! | `queue` | `Lock` and `Election` |
-//! | `cluster` | `Cluster` and `Maintenance` |
+//! | `members` | `Cluster` |
+//! | `cluster` | `Maintenance` |
 //! | `moving` | `Import`, and the file of `Maintenance.Snapshot` |
 //! | `pages` | reads all keys of a revision, a part at a time |
 
 mod cluster;
 mod kv;
 mod lease;
+mod members;
 mod moving;
 mod pages;
 mod queue;

@@ -168,6 +168,14 @@ impl Node {
         Err(NodeError::Refused(format!("only a node with an empty log can begin a cluster: {error}")))
     }
 
+    /// Begins a cluster in which all of `voters` vote, this node among them. Only one node may call it, once.
+    ///
+    /// # Errors
+    /// If this node has a log or a vote, is not among the voters, or a name or address is invalid.
+    pub async fn bootstrap_with(&self, voters: &[Member]) -> Result<(), NodeError> {
+        self.core().initialize(&membership::of_voters(voters)?).await.map_err(NodeError::Refused)
+    }
+
     /// Runs a transaction on the leader, forwarding it if necessary.
     ///
     /// # Errors

@@ -11,6 +11,7 @@ const DEFAULT_PROGRESS_MS: u32 = 5000;
 pub(crate) const MAX_REQUEST_KIB: u32 = 4000;
 const DEFAULT_REQUEST_KIB: u32 = 1536;
 const DEFAULT_TXN_OPS: u32 = 128;
+const DEFAULT_MAX_LEARNERS: u32 = 1;
 
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "etcd's API")]
@@ -41,6 +42,9 @@ pub(crate) struct EtcdConfig {
     /// The most compares, and operations in each branch, of a transaction.
     #[arg(long, env = "CALAMUS_ETCD_TXN_OPS", default_value_t = DEFAULT_TXN_OPS, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]
     pub etcd_txn_ops: u32,
+    /// Refuse `etcdctl member add --learner` while the cluster has this many learners.
+    #[arg(long, env = "CALAMUS_ETCD_MAX_LEARNERS", default_value_t = DEFAULT_MAX_LEARNERS, value_parser = value_parser!(u32).range(0..=64), value_name = "N")]
+    pub etcd_max_learners: u32,
 }
 
 impl Default for EtcdConfig {
@@ -54,6 +58,7 @@ impl Default for EtcdConfig {
             etcd_progress_ms: DEFAULT_PROGRESS_MS,
             etcd_request_kib: DEFAULT_REQUEST_KIB,
             etcd_txn_ops: DEFAULT_TXN_OPS,
+            etcd_max_learners: DEFAULT_MAX_LEARNERS,
         }
     }
 }

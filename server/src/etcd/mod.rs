@@ -4,23 +4,24 @@
 //! mod        the layer, the services, the port of --etcd-listen, HTTP
 //! auth       the service `Auth`
 //! accounts   etcd's users, roles and permissions as those of Calamus
+//! members    changes of the membership
 //! ```
 
 mod accounts;
 mod auth;
+mod members;
 
 use std::convert::Infallible;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use calamus_etcd::http::{Grpc, Http};
-use calamus_etcd::{Etcd, EtcdLayer, Host, MemberChange, Options, Refusal, status_of};
+use calamus_etcd::{Etcd, EtcdLayer, Host, MemberChange, Options, status_of};
 use calamus_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use calamus_proto::etcd::importpb::Accounts;
-use calamus_proto::v1::cluster_server::Cluster;
-use calamus_proto::v1::{PromoteRequest, RemoveRequest};
+use calamus_proto::v1::Member;
 use calamus_replication::layer::Layers;
 use hyper::{Request, Response};
 use tonic::Status;
@@ -43,8 +44,6 @@ use crate::services::shortcut::Shortcut;
 use crate::services::status::of_node_error;
 
 pub const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
-/// How long a promotion is waited for. After that, the learner is still promoted once it has caught up.
-const PROMOTION_LIMIT: Duration = Duration::from_secs(3);
 
 /// Every node has the layer, so that leases expire and other nodes' clients are served whichever node leads.
 pub fn layers(config: &ServeConfig) -> Layers {
@@ -76,6 +75,7 @@ pub fn add_services(
     let mut options = Options::default();
     options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
     options.max_txn_ops = flags.etcd_txn_ops as usize;
+    options.max_learners = flags.etcd_max_learners as usize;
     options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
     options.election_timeout = config.election_timeout().start;
     options.scheme = if access.allows_plain() { "http" } else { "https" };
@@ -179,20 +179,16 @@ impl Host for NodeHost {
 
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status> {
         match change {
-            MemberChange::Remove => {
-                self.cluster.remove(tonic::Request::new(RemoveRequest { name, ..Default::default() })).await.map(drop)
-            }
-            MemberChange::Promote => {
-                let promote = || self.cluster.promote(tonic::Request::new(PromoteRequest { name: name.clone() }));
-                let deadline = Instant::now() + PROMOTION_LIMIT;
-                while !promote().await?.get_ref().done {
-                    if Instant::now() >= deadline {
-                        return Err(Refusal::LEARNER_BEHIND.into());
-                    }
-                    tokio::time::sleep(PROMOTION_LIMIT / 100).await;
-                }
-                Ok(())
-            }
+            MemberChange::Remove => members::remove(&self.cluster, name).await,
+            MemberChange::Promote => members::promote(&self.cluster, name).await,
         }
+    }
+
+    async fn add_member(&self, member: Member) -> Result<(), Status> {
+        members::add(&self.cluster, member).await
+    }
+
+    async fn move_member(&self, member: Member) -> Result<(), Status> {
+        members::change_address(&self.cluster, member).await
     }
 }

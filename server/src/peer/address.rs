@@ -9,6 +9,9 @@
 //! and every other member in turn; members forward the request to the leader. A hung or dead member costs a few
 //! seconds. The request is idempotent, and the node repeats it until the change is committed locally.
 //!
+//! Once the node has caught up and has found its own address listed, only an operator changes that entry, with `etcdctl
+//! member update`. The node then stores the new address instead of announcing the old one.
+//!
 //! If so many nodes have moved that there is no leader, the network layer of `calamus_replication` first lets them find
 //! each other.
 
@@ -49,8 +52,15 @@ async fn check_own_address(node: &Node) {
 
 async fn announce_changes(node: &Node) -> Infallible {
     let mut rounds = 0;
+    let mut was_current = false;
     loop {
-        if node.own_entry().is_some_and(|entry| entry.address != node.engine().identity().advertise) {
+        let is_ready =
+            !was_current && rounds == 0 && is_listed_here(node) && node.wait_ready(POLL_INTERVAL).await.is_ok();
+        was_current |= is_ready && is_listed_here(node);
+        let other = node.own_entry().filter(|entry| entry.address != node.engine().identity().advertise);
+        if let Some(entry) = other.clone().filter(|_| was_current) {
+            was_current = take_over(node, entry.address).await;
+        } else if other.is_some() {
             // An unspecified aim keeps the member's current role.
             let request = peer::add_request(node, Aim::Unspecified, false);
             if let Err(why) = announce(node, &request).await
@@ -64,6 +74,18 @@ async fn announce_changes(node: &Node) -> Infallible {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn is_listed_here(node: &Node) -> bool {
+    node.own_entry().is_some_and(|entry| entry.address == node.engine().identity().advertise)
+}
+
+/// Stores the address that an operator has given this member. Returns whether that has worked.
+async fn take_over(node: &Node, address: String) -> bool {
+    warn!(address, "this member's address was changed; if the node does not answer there, restart it there");
+    let engine = node.engine().clone();
+    let stored = tokio::task::spawn_blocking(move || engine.set_addresses(&engine.identity().listen, &address)).await;
+    matches!(stored, Ok(Ok(())))
 }
 
 async fn announce(node: &Node, request: &AddRequest) -> Result<(), String> {

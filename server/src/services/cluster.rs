@@ -13,6 +13,7 @@ use calamus_proto::v1::{
     SeedFromResponse, StatusRequest, StatusResponse, TransferRequest, TransferResponse,
 };
 use calamus_proto::{CLUSTER_METADATA, ERROR_DETAIL_METADATA};
+use calamus_replication::cluster::membership::is_unstarted;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Node, NodeError};
 use tokio::sync::Semaphore;
@@ -249,7 +250,11 @@ fn works(node: &NodeStatus, led: bool) -> bool {
 
 /// Fetches a member's status. The member is unreachable if it does not respond or another node responds at its address.
 async fn ask(node: &Node, member: Member) -> NodeStatus {
-    let answer = peer::status(&node.way_to(&member), false, STATUS_TIMEOUT).await;
+    let answer = if is_unstarted(&member) {
+        Err(Status::unavailable("it was added, and has not started yet"))
+    } else {
+        peer::status(&node.way_to(&member), false, STATUS_TIMEOUT).await
+    };
     let state = match answer {
         Ok(StatusResponse { node: Some(node), .. }) if node.raft_id == member.raft_id => {
             return NodeStatus { voter: member.voter, aim: member.aim, ..node };

@@ -1,11 +1,11 @@
 //! Adds nodes, and updates the address or aim of existing members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use calamus_disk::ids::RaftId;
 use calamus_proto::v1::AddRequest;
 
-use super::{Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal};
+use super::{Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal, unstarted};
 use crate::error::NodeError;
 use crate::raft::addresses::check_address;
 use crate::raft::core::Core;
@@ -19,12 +19,14 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
     let aim = aim_from_wire(request.aim)?;
     // Lock before the check, so that two nodes cannot join concurrently under one name.
     let _lock = core.membership_lock.lock().await;
-    let membership = core.membership();
+    let membership = core.effective_membership().await.map_err(NodeError::Stopped)?;
     let membership = membership.membership();
     if let Some(known) = membership.get_node(&request.raft_id) {
         return set_node(core, membership, request, known, aim).await;
     }
+    unstarted::check_new(membership, request)?;
     let mut inherited = None;
+    let mut lost_learners = BTreeSet::new();
     for (id, node) in membership.nodes().filter(|(_, node)| node.name == request.name) {
         if !request.replace {
             return Err(NodeError::Refused(format!(
@@ -39,6 +41,9 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
             )));
         }
         inherited = Some(node.aim);
+        if membership.learner_ids().any(|learner| learner == *id) {
+            lost_learners.insert(*id);
+        }
     }
     let info = NodeInfo {
         name: request.name.clone(),
@@ -47,7 +52,9 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
         replaces: None,
     };
     tracing::info!(name = %info.name, raft_id = request.raft_id, address = %info.address, aim = ?info.aim, "a node joins");
-    change_locked(core, Change::AddNodes(BTreeMap::from([(request.raft_id, info)])), FormerVoters::Leave).await
+    // A voter stays until its successor is promoted. A member without a vote goes now, as no promotion may follow.
+    let changes = vec![Change::RemoveNodes(lost_learners), Change::AddNodes(BTreeMap::from([(request.raft_id, info)]))];
+    change_locked(core, Change::Batch(changes), FormerVoters::Leave).await
 }
 
 /// Updates a member's address or aim. The caller holds the membership lock.

@@ -6,6 +6,7 @@
 //! | `joining` | adds nodes and updates their entries |
 //! | `promotion` | promotes learners and replaces members |
 //! | `leaving` | removes members and demotes voters |
+//! | `unstarted` | members that are listed before their node exists |
 //! | `removal` | probes liveness and notifies removed nodes |
 //!
 //! # Rules
@@ -15,10 +16,11 @@
 //! - Two raft ids share a name only while one replaces the other. One change promotes the new node and removes the old
 //!   one, so a dead node never enlarges the quorum and a lost log never counts again. Replacement under a different
 //!   name works the same way.
-//! - A raft id is generated with its directory and is never reused. A removed node needs a new directory to rejoin.
+//! - A raft id belongs to one directory and is never reused. A removed node needs a new directory to rejoin.
+//! - A member may be listed before its node exists. That node claims the raft id, once, before it creates its directory.
 //! - A node can be replaced under its name, or change its address, only if its raft id no longer responds at the old
 //!   address. The exception is a leader that reports its own move. On explicit request, a node with a different name
-//!   may replace a live member, which is then notified.
+//!   may replace a live member, which is then notified, and a live member's entry may get another address.
 //! - A change that would leave no live quorum is rejected. With force, it removes the dead voters too.
 //! - An error from openraft means *nothing was changed* only if the membership is still the same. Both steps of a
 //!   change return the same errors, but after the first step the change is in progress.
@@ -29,6 +31,7 @@ mod joining;
 mod leaving;
 mod promotion;
 pub(crate) mod removal;
+mod unstarted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,6 +53,8 @@ pub(crate) use self::leaving::{observe, remove};
 #[cfg(test)]
 pub(crate) use self::promotion::PROMOTION_TICK;
 pub(crate) use self::promotion::{promote, promote_learners, replace};
+pub(crate) use self::unstarted::of_voters;
+pub use self::unstarted::{is_unstarted, unstarted_name};
 pub use crate::types::codec;
 
 /// The progress of an accepted change that completes in the background.

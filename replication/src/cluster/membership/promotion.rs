@@ -11,6 +11,7 @@ use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
     Change, ChangeProgress, FormerVoters, change, change_locked, check_cluster, ensure_leader, ids_named, removal,
+    unstarted,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
@@ -66,6 +67,10 @@ pub(crate) async fn replace(core: &Core, request: &ReplaceRequest) -> Result<Cha
         request.new.as_ref().ok_or_else(|| NodeError::Invalid("the request names no replacement node".to_owned()))?;
     super::joining::check_request(new)?;
     check_cluster(core.peers.cluster(), new)?;
+    if unstarted::keeps_raft_id(core.membership().membership(), request, new) {
+        unstarted::amend(core, &request.old, new).await?;
+        return Ok(ChangeProgress { done: true, lag: 0 });
+    }
     if new.name == request.old {
         return Err(NodeError::Refused(format!(
             "a node that has the name {} takes its place by itself when it joins; start it with --join",

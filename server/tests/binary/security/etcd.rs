@@ -76,7 +76,7 @@ async fn every_call_checks_its_caller() {
     let stranger = secure.add(role("stranger", Some("t"), &[])).await;
     let plain = calamus_harness::lazy_channel(&secure.cluster.addresses()[0], calamus_harness::LIMIT).unwrap();
     assert_eq!(open_to(plain).await, BTreeSet::new());
-    let to_all = ["AuthStatus", "Authenticate", "MemberList", "Status", "MemberAdd", "MemberUpdate", "Downgrade"];
+    let to_all = ["AuthStatus", "Authenticate", "MemberList", "Status", "Downgrade"];
     let mut expected: BTreeSet<_> = to_all.map(String::from).into();
     assert_eq!(open_to(secure.channel(0, &secure.anonymous())).await, expected);
     expected.extend(["Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases"].map(|call| format!("Lease{call}")));

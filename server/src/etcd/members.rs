@@ -1,0 +1,88 @@
+//! Makes the changes of etcd's `Cluster` service through that of Calamus, which finds the leader.
+
+use std::time::{Duration, Instant};
+
+use calamus_etcd::Refusal;
+use calamus_proto::v1::cluster_server::Cluster;
+use calamus_proto::v1::{AddRequest, Member, PromoteRequest, RemoveRequest, ReplaceRequest};
+use calamus_replication::NodeConfig;
+use tonic::{Code, Request, Response, Status};
+
+use crate::peer;
+use crate::services::cluster::ClusterService;
+
+/// How long a change waits for another one to end, for a leader, or for the promotion that it has asked for.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a learner may take to show that it has caught up. kubeadm gives a call 2 s.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_millis(30);
+
+pub async fn add(cluster: &ClusterService, member: Member) -> Result<(), Status> {
+    let request = entry_of(member);
+    patiently(|| cluster.add(Request::new(request.clone()))).await.map(drop)
+}
+
+/// A member that runs takes its new address from the membership: see `peer::address`.
+pub async fn change_address(cluster: &ClusterService, member: Member) -> Result<(), Status> {
+    let request = ReplaceRequest { old: member.name.clone(), new: Some(entry_of(member)), old_may_be_alive: true };
+    patiently(|| cluster.replace(Request::new(request.clone()))).await.map(drop)
+}
+
+pub async fn remove(cluster: &ClusterService, name: String) -> Result<(), Status> {
+    let request = RemoveRequest { name, ..RemoveRequest::default() };
+    patiently(|| cluster.remove(Request::new(request.clone()))).await.map(drop)
+}
+
+/// Calamus remembers a promotion until the learner has caught up. etcd's tools repeat a refused one, and fail if it has
+/// happened in between. So this asks for it only once the learner is ready.
+pub async fn promote(cluster: &ClusterService, name: String) -> Result<(), Status> {
+    let caught_up = async {
+        while !has_caught_up(cluster, &name).await {
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    tokio::time::timeout(CATCH_UP_LIMIT, caught_up).await.map_err(|_| Refusal::LEARNER_BEHIND)?;
+    let request = PromoteRequest { name };
+    let deadline = Instant::now() + PATIENCE;
+    while !patiently(|| cluster.promote(Request::new(request.clone()))).await?.done {
+        if Instant::now() >= deadline {
+            return Err(Refusal::TIMEOUT.into());
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+async fn has_caught_up(cluster: &ClusterService, name: &str) -> bool {
+    let node = &cluster.node;
+    let Some(learner) = node.members().into_iter().find(|member| member.name == name && !member.voter) else {
+        // The leader knows what has become of it.
+        return true;
+    };
+    let needed = node.status().committed.map_or(0, |committed| committed.index);
+    let Ok(answer) = peer::status(&node.way_to(&learner), false, CATCH_UP_LIMIT).await else { return false };
+    let status = answer.node.unwrap_or_default();
+    let allowed_lag = NodeConfig::default().promotion_lag_entries;
+    let is_close = status.last_log.is_some_and(|last| last.index + allowed_lag >= needed);
+    status.raft_id == learner.raft_id && status.working != Some(false) && is_close
+}
+
+fn entry_of(Member { name, raft_id, address, aim, .. }: Member) -> AddRequest {
+    AddRequest { name, raft_id, address, aim, ..AddRequest::default() }
+}
+
+/// Repeats a call while it has changed nothing and may pass later.
+async fn patiently<T, F>(call: impl Fn() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match call().await {
+            Err(status) if matches!(status.code(), Code::Aborted | Code::Unavailable) && Instant::now() < deadline => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            answer => return answer.map(Response::into_inner),
+        }
+    }
+}
