@@ -85,8 +85,10 @@ pub fn run(config: &NodeConfig, gate: FaultGate) -> Result<(), Failure> {
 
 pub(crate) fn run_with(mut config: ServeConfig, gate: FaultGate) -> Result<(), Failure> {
     parent::tie();
-    if restart::is_restart() {
+    if !restart::is_first_process() {
         restart::keep_name();
+    }
+    if restart::is_restart() {
         restart::clear_one_time_flags(&mut config.node);
     }
     let runtime = match config.workers {
@@ -267,7 +269,7 @@ fn start_server(
 struct LocalMember<'a> {
     node: &'a Node,
     disk: &'a Arc<dyn Disk>,
-    config: &'a NodeConfig,
+    config: &'a ServeConfig,
     health: &'a Health,
     access: &'a Access,
     began: Instant,
@@ -302,12 +304,16 @@ impl LocalMember<'_> {
         let status = self.node.status();
         self.access.set_ready();
         self.health.set(true).await;
+        crate::process::notify::ready();
         info!(leader = status.leader, term = status.term, "ready");
         output::say(&format!("calamus: {} is ready; {} leads", status.name, status.leader));
         self.monitor().await
     }
 
     async fn bootstrap_or_join(&self, first_start: &FirstStart) -> Result<(), Failure> {
+        if let Some(start) = startup::founding::under_way(self.config, &**self.disk) {
+            return startup::founding::run(self.node, &**self.disk, self.config, start).await;
+        }
         match &first_start.how {
             How::Bootstrap => self.node.bootstrap().await.map_err(|error| {
                 Failure::new("cannot create a new cluster", error, "give --dir a new directory, or use --join")

@@ -10,6 +10,7 @@
 //! | `checksum` | the hash behind the database |
 //! | `schema` | what etcd keeps in which bucket |
 //! | `reader`, `writer` | [`SnapshotFile`] and [`SnapshotWriter`] |
+//! | `wal` | the [`Backlog`] of a member's `db` file |
 
 mod bolt_reader;
 mod bolt_writer;
@@ -18,12 +19,14 @@ mod error;
 mod page;
 mod reader;
 mod schema;
+mod wal;
 mod writer;
 
 use calamus_proto::etcd::importpb;
 
 pub use self::error::SnapshotError;
 pub use self::reader::SnapshotFile;
+pub use self::wal::Backlog;
 pub use self::writer::SnapshotWriter;
 
 /// Everything in a snapshot but the versions of its keys.

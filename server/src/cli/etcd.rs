@@ -60,6 +60,8 @@ pub enum EtcdCommand {
     Import(Box<ImportArgs>),
     /// Saves the cluster's keys, leases, users and roles of etcd in a file for `etcdutl snapshot restore`.
     Export(Box<ExportArgs>),
+    /// Runs one node by etcd's own flags, variables or configuration file. `calamus etcd serve --help` lists them.
+    Serve,
 }
 
 #[derive(Debug, Args)]
@@ -152,6 +154,7 @@ pub fn run(command: EtcdCommand) -> Result<Exit, Failure> {
     let (done, client) = match &command {
         EtcdCommand::Import(args) => (block_on(import(args)), &args.cluster.client),
         EtcdCommand::Export(args) => (block_on(export(args)), &args.cluster.client),
+        EtcdCommand::Serve => return super::etcd_serve::run(Vec::new()),
     };
     let (text, document) = done.inspect_err(|failure| {
         let error = if failure.exit == Exit::Unknown { "unknown" } else { "failed" };
@@ -317,6 +320,7 @@ impl Checked {
         let length = file.metadata().map_err(unreadable)?.len();
         let checked = Checked::new(file, &name)?;
         if !has_hash(length) {
+            crate::startup::etcd_directory::check_is_complete(path)?;
             warn(&format!(
                 "{name} has no SHA-256; a member's `db` file has all writes only if the member was up to date and \
                  stopped cleanly"

@@ -14,6 +14,7 @@ pub mod data;
 mod dev;
 mod drill;
 mod etcd;
+mod etcd_serve;
 mod offline;
 mod pki;
 mod restore;
@@ -62,7 +63,7 @@ enum Command {
     Role(Box<access::RoleArgs>),
     Backup(backup::BackupArgs),
     Restore(Box<restore::RestoreArgs>),
-    /// Move data from etcd, or back.
+    /// Run in place of etcd, and move data from etcd or back.
     #[command(subcommand)]
     Etcd(Box<etcd::EtcdCommand>),
     Check(check::CheckArgs),
@@ -93,6 +94,9 @@ enum Command {
 
 /// Parses the arguments of the process, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
+    if let Some(arguments) = etcd_serve::arguments() {
+        return finish(etcd_serve::run(arguments));
+    }
     // clap exits the process itself for `--help` (0) and for an invalid command line (2).
     let matches = Cli::command()
         .mut_subcommands(|command| match command.get_name() {
@@ -107,6 +111,11 @@ pub fn main() -> ExitCode {
         Some("drill-node") => serve::run(FaultGate::Open),
         _ => run(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command),
     };
+    finish(ended)
+}
+
+/// Reports a failure, and flushes the output.
+fn finish(ended: Result<Exit, Failure>) -> ExitCode {
     let exit = ended.unwrap_or_else(|failure| {
         output::complain(&failure.to_string());
         failure.exit

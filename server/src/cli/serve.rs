@@ -27,6 +27,13 @@ pub fn run(gate: FaultGate) -> Result<Exit, Failure> {
         let next = "pass --dir DIR, or put `dir = \"/var/lib/calamus\"` at the top of the configuration";
         return Err(Failure::new("the node has no directory", "nothing sets `dir`", next).with_exit(Exit::Usage));
     }
+    start_log(&config)?;
+    crate::serve::run_with(config, gate)?;
+    Ok(Exit::Done)
+}
+
+/// Sets up the output and the log of a node.
+pub(super) fn start_log(config: &ServeConfig) -> Result<(), Failure> {
     let filter = log::parse_filter(&config.log).map_err(|why| {
         Failure::new(format!("--log `{}` is not a filter", config.log), why, log::EXAMPLES).with_exit(Exit::Usage)
     })?;
@@ -35,6 +42,5 @@ pub fn run(gate: FaultGate) -> Result<Exit, Failure> {
         output::use_json();
     }
     log::start(filter, config.monitoring.log_format);
-    crate::serve::run_with(config, gate)?;
-    Ok(Exit::Done)
+    Ok(())
 }

@@ -3,6 +3,7 @@
 //! `node.meta` stores the name, the listen address and the advertised address, so only the first start needs more than
 //! `--dir`. On later starts, flags can change the addresses, but a different name is rejected.
 
+pub(crate) mod as_etcd;
 mod endpoint;
 pub(crate) mod etcd;
 pub mod faults;
@@ -200,6 +201,9 @@ pub(crate) struct ServeConfig {
     /// All values, with their sources.
     #[arg(skip)]
     pub settings: Vec<Setting>,
+    /// Set by `calamus etcd serve`.
+    #[arg(skip)]
+    pub as_etcd: Option<as_etcd::AsEtcd>,
 }
 
 /// The flags for metrics and the log.
@@ -238,7 +242,17 @@ impl ServeConfig {
             no_metrics: false,
         };
         let (join_lists, security, etcd, arguments, file, settings) = Default::default();
-        ServeConfig { join_lists, node: node.clone(), monitoring, security, etcd, arguments, file, settings }
+        ServeConfig {
+            join_lists,
+            node: node.clone(),
+            monitoring,
+            security,
+            etcd,
+            arguments,
+            file,
+            settings,
+            as_etcd: None,
+        }
     }
 
     /// The `--join` addresses in their given order, without duplicates.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! log       the form and the filter of the log
+//! notify    readiness for systemd
 //! output    stdout and stderr that never block the caller
 //! parent    exit together with the parent process
 //! restart   automatic restart after the consensus has stopped
@@ -9,6 +10,7 @@
 //! ```
 
 pub(crate) mod log;
+pub(crate) mod notify;
 pub(crate) mod output;
 pub mod parent;
 pub(crate) mod restart;

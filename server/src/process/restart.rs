@@ -33,6 +33,8 @@ use crate::process::output;
 const VARIABLE: &str = "CALAMUS_STARTED_AGAIN";
 /// Passes the damage that stopped the consensus to the new process.
 const DAMAGE_VARIABLE: &str = "CALAMUS_STOPPED_BY_DAMAGE";
+/// Set in a process that replaces one without data: see [`start_over`].
+const OVER_VARIABLE: &str = "CALAMUS_STARTED_OVER";
 const PROBE_FILE: &str = "try.new";
 /// More than a full disk has left by chance, and no more than a start writes.
 const PROBE_BYTES: usize = 64 << 10;
@@ -72,6 +74,16 @@ pub fn is_restart() -> bool {
     Restarts::of_this_process().times > 0
 }
 
+/// Whether this process has not replaced an earlier one.
+pub(crate) fn is_first_process() -> bool {
+    !is_restart() && std::env::var_os(OVER_VARIABLE).is_none()
+}
+
+/// Whether the program was called through a link named `etcd`. A restart keeps that name.
+pub(crate) fn is_called_etcd() -> bool {
+    std::env::args_os().next().is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
+}
+
 /// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus stopped.
 #[must_use]
 pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
@@ -96,7 +108,7 @@ pub fn damage_before() -> Option<String> {
 
 /// Restores the process name, which an `exec` through `/proc` loses. Call this on the main thread.
 pub fn keep_name() {
-    let _ = std::fs::write("/proc/self/comm", "calamus");
+    let _ = std::fs::write("/proc/self/comm", if is_called_etcd() { "etcd" } else { "calamus" });
 }
 
 /// Clears the flags that apply to a single start. The directory records the listen address, which port 0 would change.
@@ -179,14 +191,23 @@ fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError
 /// Executes the same program with the same arguments in place of this process. Returns only on failure.
 fn start(before: Restarts, damage: Option<&str>) -> Failure {
     info!(times = before.times, "this node restarts automatically");
+    let history = format!("{} {}", before.times, before.failed);
+    replace_process(&[(DAMAGE_VARIABLE, damage.unwrap_or_default()), (VARIABLE, &history)])
+}
+
+/// Repeats the first start of a node that has given up its empty database. Returns only on failure.
+pub(crate) fn start_over() -> Failure {
+    replace_process(&[(OVER_VARIABLE, "1")])
+}
+
+fn replace_process(variables: &[(&str, &str)]) -> Failure {
     output::finish();
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program());
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
-    command.env(DAMAGE_VARIABLE, damage.unwrap_or_default());
-    let error = command.args(arguments).env(VARIABLE, format!("{} {}", before.times, before.failed)).exec();
+    let error = command.args(arguments).envs(variables.iter().copied()).exec();
     Failure::new("this node could not restart automatically", error, "restart it manually")
 }
 

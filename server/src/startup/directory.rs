@@ -18,7 +18,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use super::first_start::{self, FirstStartFile};
-use super::{cluster_file, refill, small_file};
+use super::{cluster_file, etcd_directory, refill, small_file};
 use crate::failure::Failure;
 
 pub enum DirectoryState {
@@ -32,8 +32,9 @@ pub enum DirectoryState {
     MetaLost,
 }
 
-/// Files that an interrupted start can leave in an otherwise empty directory.
-const HARMLESS: [&str; 5] = ["lock", "pid", "first-start.new", "cluster.new", "setting-aside.new"];
+/// Files that an interrupted start can leave in an otherwise empty directory, and etcd's data before its import.
+const HARMLESS: [&str; 6] =
+    ["lock", "pid", "first-start.new", "cluster.new", "setting-aside.new", etcd_directory::SET_ASIDE];
 
 /// The marker file that a restore creates first.
 const RESTORING: &str = "restoring";

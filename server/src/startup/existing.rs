@@ -58,7 +58,8 @@ async fn check_and_listen(
         How::Bootstrap => None,
     });
     let hosts = hosts(config, unfinished);
-    if !hosts.is_empty() {
+    // In a founding, the others may still propose another cluster.
+    if !hosts.is_empty() && super::founding::under_way(config, &**disk).is_none() {
         // A node that resumes its first start with only --dir may already be a member, so it needs no response.
         let must_answer = !config.hosts().is_empty() && first_start.is_some();
         let host = check_cluster(config, &identity, &hosts, must_answer).await?;

@@ -40,6 +40,9 @@ pub(crate) struct FirstStartFile {
     /// The node is a former member whose directory was damaged. It rejoins, and must never bootstrap a new cluster.
     #[serde(default, rename = "again")]
     pub is_refill: bool,
+    /// The node takes part in the founding of a cluster by `--initial-cluster`.
+    #[serde(default, rename = "founding")]
+    pub is_founding: bool,
 }
 
 /// How a new node becomes a cluster member.

@@ -17,13 +17,13 @@ use tracing::{info, warn};
 use crate::failure::Failure;
 use crate::peer;
 
-const PAUSE: Duration = Duration::from_millis(250);
+pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// The timeout for a member's status. The member queries its own peers first.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout before an add request is retried. A membership change waits for a quorum.
-const ADD_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const ADD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Failed attempts between warnings.
-const WARN_EVERY: u32 = 40;
+pub(super) const WARN_EVERY: u32 = 40;
 
 /// The identity and members of the cluster to join.
 #[derive(Clone, Debug)]
@@ -194,7 +194,7 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
 
 /// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is retried; see
 /// `services::status`.
-fn is_permanent(code: Code) -> bool {
+pub(super) fn is_permanent(code: Code) -> bool {
     use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
     matches!(
         code,

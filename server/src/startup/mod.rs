@@ -12,12 +12,20 @@
 //!   database.
 //! - **A database that is too damaged to open** (`refill.rs`): if the peers can seed the node, set the files aside and
 //!   continue with no database.
+//! - **Data of etcd** (`etcd_directory.rs`): refuse, and say how to import it.
+//!
+//! With etcd's `--initial-cluster`, `initial.rs` chooses the way into the cluster, and `founding.rs` founds one together
+//! with other new nodes. A node that joins takes the place of an unstarted member at its address (`claim.rs`).
 
+mod claim;
 pub(crate) mod cluster_file;
 pub(crate) mod directory;
+pub(crate) mod etcd_directory;
 mod existing;
 pub mod first_start;
+pub(crate) mod founding;
 pub mod home;
+mod initial;
 pub mod join;
 pub mod listen;
 mod open_error;
@@ -42,6 +50,9 @@ use crate::failure::{Exit, Failure};
 use directory::DirectoryState;
 use existing::{Existing, open_existing};
 use first_start::{FirstStart, FirstStartFile, How};
+use founding::Ids;
+use initial::Entry;
+use join::HostResponse;
 use listen::Listening;
 
 /// The space kept free for the small files that a start writes. A full disk must not prevent a start.
@@ -65,6 +76,7 @@ pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Fa
 }
 
 pub(crate) async fn open_with(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
+    etcd_directory::refuse(config)?;
     directory::must_be_writable(&config.dir)?;
     // If `home` is damaged, the directory may be a copy. A refill is still safe, because it uses a new raft id.
     let home = || home::damage(&*disk, &config.dir).filter(|_| !config.directory_was_moved);
@@ -106,9 +118,12 @@ fn options(config: &NodeConfig) -> Result<EngineOptions, Failure> {
 }
 
 /// Merges the flags with those of an earlier attempt at the first start, and binds the socket.
+///
+/// `settled` overrides `--bootstrap` and `--join`.
 fn prepare(
     config: &ServeConfig,
     earlier: Option<&FirstStart>,
+    settled: Option<How>,
     is_refill: bool,
 ) -> Result<(FirstStart, Listening), Failure> {
     let is_new = format!("{} holds no database yet", config.dir.display());
@@ -121,18 +136,16 @@ fn prepare(
              you expected a database, check --dir",
         )
     };
-    let how = match (config.hosts().first(), config.bootstrap, earlier) {
-        // A refill ignores these flags: they are left over from the node's original first start.
-        (_, _, Some(earlier)) if is_refill => earlier.how.clone(),
-        (Some(host), true, _) => {
+    let how = match (settled, config.hosts().first(), config.bootstrap) {
+        (Some(how), ..) => how,
+        (None, Some(host), true) => {
             let why = format!("{is_new}: the node can create a new cluster or join that of {host}, but not both");
             let next = "omit one of them (they may also come from CALAMUS_BOOTSTRAP and CALAMUS_JOIN)";
             return Err(Failure::new("--bootstrap and --join contradict each other", why, next).with_exit(Exit::Usage));
         }
-        (Some(host), _, _) => How::Join(host.to_string()),
-        (None, true, _) => How::Bootstrap,
-        (None, false, Some(earlier)) => earlier.how.clone(),
-        (None, false, None) => return Err(missing("--bootstrap or --join")),
+        (None, Some(host), false) => How::Join(host.to_string()),
+        (None, None, true) => How::Bootstrap,
+        (None, None, false) => earlier.ok_or_else(|| missing("--bootstrap or --join"))?.how.clone(),
     };
     let name = config.name.clone().or_else(|| Some(earlier?.name.clone())).ok_or_else(|| missing("--name"))?;
     let listen = config.listen.clone().or_else(|| earlier?.listen.parse().ok()).ok_or_else(|| missing("--listen"))?;
@@ -153,40 +166,74 @@ async fn create(config: &ServeConfig, disk: Arc<dyn Disk>, earlier: Option<First
     let dir = &config.dir;
     let options = options(config)?;
     let is_refill = earlier.as_ref().is_some_and(|file| file.is_refill);
-    let (mut flags, listening) = prepare(config, earlier.as_ref().map(|file| &file.flags), is_refill)?;
-    // In messages, raft id 0 means "no node".
-    let mut raft_id = rand::random_range(1..=u64::MAX);
-    let (cluster_id, database_id) = match &mut flags.how {
-        How::Bootstrap => (rand::random::<u128>(), rand::random::<u128>()),
-        How::Join(host) => {
-            let response = if is_refill {
-                refill::ask(config, &*disk, host).await?
-            } else {
-                join::ask_all(&others(config, host, &listening)?, join_timeout(config)).await?
-            };
-            let joined = response.cluster;
-            listen::check_reach(&listening, &joined)?;
-            *host = response.host;
-            join::check_name(&joined, &flags.name, None)?;
-            if faults::raft_id_is_kept() {
-                let old = joined.members.iter().find(|member| member.name == flags.name);
-                raft_id = old.map_or(raft_id, |old| old.raft_id);
-            }
-            (joined.cluster_id, joined.database_id)
+    let earlier = earlier.map(|file| file.flags);
+    let (settled, chosen) = match &config.as_etcd {
+        // A refill ignores the flags: they are left over from the node's original first start.
+        _ if is_refill => (earlier.as_ref().map(|flags| flags.how.clone()), None),
+        Some(start) => {
+            let entry = initial::choose(start, join_timeout(config)).await?;
+            (Some(entry.how(start)), Some(entry))
+        }
+        None => (None, None),
+    };
+    let (mut flags, listening) = prepare(config, earlier.as_ref(), settled, is_refill)?;
+    let entry = match (chosen, &flags.how) {
+        (Some(entry), _) => entry,
+        (None, How::Bootstrap) => Entry::Bootstrap,
+        (None, How::Join(host)) if is_refill => Entry::Join(refill::ask(config, &*disk, host).await?),
+        (None, How::Join(host)) => {
+            Entry::Join(join::ask_all(&others(config, host, &listening)?, join_timeout(config)).await?)
         }
     };
-    let FirstStart { name, listen, advertise, .. } = flags.clone();
-    let identity =
-        NodeIdentity { cluster_id: ClusterId(cluster_id), raft_id: RaftId(raft_id), name, listen, advertise };
-    let file = FirstStartFile { flags, is_refill };
+
+    let is_founding = matches!(entry, Entry::Found(_));
+    let mut place = None;
+    let Ids { cluster_id, database_id, mut raft_id } = match entry {
+        Entry::Bootstrap => Ids { cluster_id: rand::random(), database_id: rand::random(), raft_id: new_raft_id() },
+        Entry::Found(ids) => ids,
+        Entry::Join(response) => {
+            let ids = ids_for_joining(&response, &flags.name, &listening)?;
+            place = claim::find(&response.cluster, &flags.advertise).await.filter(|_| !is_refill);
+            flags.how = How::Join(response.host);
+            ids
+        }
+    };
+    if let Some(place) = &place {
+        flags.join_as = Some(place.role);
+    }
+    let file = FirstStartFile { flags, is_refill, is_founding };
     disk.create_dir_all(dir).map_err(|error| cannot_create(dir, &error))?;
     small_file::write_json(&*disk, dir, first_start::FILE, &file).map_err(|error| cannot_create(dir, &error))?;
     // Write `home` before `node.meta`, so that no database ever exists without it.
     home::remember(&*disk, dir)?;
+    // A place can be claimed only once, so the directory has proved usable first.
+    if let (Some(place), How::Join(host)) = (&place, &file.flags.how)
+        && claim::claim(host, ClusterId(cluster_id), place, &file.flags).await?
+    {
+        raft_id = place.raft_id;
+    }
+    let FirstStart { name, listen, advertise, .. } = file.flags.clone();
+    let identity =
+        NodeIdentity { cluster_id: ClusterId(cluster_id), raft_id: RaftId(raft_id), name, listen, advertise };
     let engine = Engine::create(disk.clone(), dir, &identity, DatabaseId(database_id), options)
         .map_err(|error| open_error::explain(dir, &error))?;
     info!(name = identity.name, raft_id = format!("{:016x}", identity.raft_id.0), cluster = %identity.cluster_id, "created a new node");
     Ok(Opened { disk, engine, listening, first_start: Some(file.flags) })
+}
+
+/// A random raft id. In messages, 0 means "no node".
+fn new_raft_id() -> u64 {
+    rand::random_range(1..=u64::MAX)
+}
+
+/// Checks that a node of this name and address can join the cluster of `response`, and returns its ids there.
+fn ids_for_joining(response: &HostResponse, name: &str, listening: &Listening) -> Result<Ids, Failure> {
+    let joined = &response.cluster;
+    listen::check_reach(listening, joined)?;
+    join::check_name(joined, name, None)?;
+    let old = joined.members.iter().find(|member| member.name == name).filter(|_| faults::raft_id_is_kept());
+    let raft_id = old.map_or_else(new_raft_id, |old| old.raft_id);
+    Ok(Ids { cluster_id: joined.cluster_id, database_id: joined.database_id, raft_id })
 }
 
 /// Rejects a `--name` that differs from the name stored in the directory.

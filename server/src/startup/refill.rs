@@ -128,7 +128,7 @@ pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<F
         how: How::Join(others.host),
         join_as: None,
     };
-    let first_start = FirstStartFile { flags, is_refill: true };
+    let first_start = FirstStartFile { flags, is_refill: true, is_founding: false };
     let mark = RefillMarker { to: free_name(disk, dir).map_err(cannot)?, first_start };
     small_file::write_json(disk, dir, MARK, &mark).map_err(cannot)?;
     move_all(disk, dir, mark)

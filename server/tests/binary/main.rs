@@ -9,6 +9,7 @@ mod dev;
 mod drill;
 mod dump;
 mod etcd;
+mod etcd_serve;
 mod lock;
 mod machine;
 mod manual;

@@ -1,0 +1,223 @@
+//! Tells whether the `db` file of a stopped member has all writes of its write-ahead log.
+//!
+//! etcd acknowledges a write once it is in the log, and saves `db` later. `db` stores the index of the last entry that it
+//! holds. The log is a series of files whose names sort in their order:
+//!
+//! ```text
+//! file     frame, frame, ..., then zeros
+//! frame    8 bytes, little-endian: the record's length in the low 7 bytes; if the top bit is set, the low 3 bits of
+//!          the top byte count the padding after the record
+//! record   protobuf: 1 kind (2 is an entry), 3 data
+//! entry    protobuf: 1 kind (0 is a request), 3 index, 4 data
+//! request  protobuf: the number of its field tells the operation
+//! ```
+//!
+//! The count errs only upwards: it includes entries that were never committed, and requests that changed nothing.
+//! Checksums are not verified, because no content is taken from the log.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+use super::bolt_reader::BoltReader;
+use super::error::{SnapshotError, damaged};
+use super::schema;
+
+/// In the bucket `meta`: 8 bytes, big-endian.
+const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+const LENGTH_BYTES: u64 = 8;
+const ENTRY_RECORD: i64 = 2;
+const REQUEST_ENTRY: i32 = 0;
+/// The requests that change keys, leases, the switch of authentication, users or roles.
+const WRITES: [u32; 16] = [4, 5, 6, 8, 9, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
+
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct Entry {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    data: Bytes,
+}
+
+/// How a member's `db` file compares with its write-ahead log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The index of the last entry of the log that `db` holds.
+    pub saved_index: u64,
+    /// The number of writes in the log after that entry. etcd may have acknowledged them.
+    pub writes: u64,
+}
+
+impl Backlog {
+    /// Compares the file `db` with the log in the folder `wal`. It reads the whole log, and changes nothing.
+    ///
+    /// # Errors
+    /// Fails if either cannot be read or is damaged, and if the folder has no log.
+    pub fn read(db: &Path, wal: &Path) -> Result<Backlog, SnapshotError> {
+        let saved_index = saved_index(db)?;
+        let files = log_files(wal)?;
+        let Some(last) = files.last() else { return Err(damaged("its write-ahead log has no files")) };
+        let mut unsaved = BTreeSet::new();
+        for path in &files {
+            let is_whole = read_entries(path, |entry| {
+                // A new leader overwrites the end of the log by appending an earlier index again.
+                unsaved.split_off(&entry.index);
+                if entry.index > saved_index && is_write(entry) {
+                    unsaved.insert(entry.index);
+                }
+            })?;
+            if !is_whole && path != last {
+                return Err(damaged(format!("{} is malformed", path.display())));
+            }
+            if !is_whole {
+                // A crash tears the last write, but damage looks the same, and may hide any number of them.
+                unsaved.insert(u64::MAX);
+            }
+        }
+        Ok(Backlog { saved_index, writes: unsaved.len() as u64 })
+    }
+}
+
+fn saved_index(db: &Path) -> Result<u64, SnapshotError> {
+    let file = File::open(db)?;
+    let length = file.metadata()?.len();
+    let bolt = BoltReader::open(file, length)?;
+    let Some(meta) = bolt.bucket(schema::META)? else { return Ok(0) };
+    for entry in bolt.entries(&meta) {
+        let entry = entry?;
+        if entry.key == CONSISTENT_INDEX {
+            let bytes = entry.value[..].try_into().map_err(|_| damaged("the index of its last entry is malformed"))?;
+            return Ok(u64::from_be_bytes(bytes));
+        }
+    }
+    Ok(0)
+}
+
+fn log_files(wal: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
+    let mut files = Vec::new();
+    for found in std::fs::read_dir(wal)? {
+        let path = found?.path();
+        if path.extension().is_some_and(|extension| extension == "wal") {
+            files.push(path);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Passes each entry of a file to `visit`. Returns `false` if it has met a malformed frame.
+fn read_entries(path: &Path, mut visit: impl FnMut(&Entry)) -> Result<bool, SnapshotError> {
+    let file = File::open(path)?;
+    let mut left = file.metadata()?.len();
+    let mut reader = BufReader::new(file);
+    while left >= LENGTH_BYTES {
+        let mut field = [0; LENGTH_BYTES as usize];
+        reader.read_exact(&mut field)?;
+        left -= LENGTH_BYTES;
+        let field = u64::from_le_bytes(field);
+        if field == 0 {
+            return Ok(true);
+        }
+        let length = field & (u64::MAX >> 8);
+        let is_padded = field >> 63 == 1;
+        let padding = if is_padded { (field >> 56) & 7 } else { 0 };
+        if length + padding > left {
+            return Ok(false);
+        }
+        let mut frame = vec![0; (length + padding) as usize];
+        reader.read_exact(&mut frame)?;
+        left -= length + padding;
+        frame.truncate(length as usize);
+        let Ok(record) = Record::decode(Bytes::from(frame)) else { return Ok(false) };
+        if record.kind == ENTRY_RECORD {
+            let Ok(entry) = Entry::decode(record.data) else { return Ok(false) };
+            visit(&entry);
+        }
+    }
+    Ok(left == 0)
+}
+
+fn is_write(entry: &Entry) -> bool {
+    if entry.kind != REQUEST_ENTRY {
+        return false;
+    }
+    let mut rest = &entry.data[..];
+    while !rest.is_empty() {
+        let Ok((number, wire_type)) = decode_key(&mut rest) else { return true };
+        // A request of the v2 API, with which a member publishes its URLs, has a method's name in field 2.
+        if number == 2 {
+            return false;
+        }
+        if WRITES.contains(&number) || skip_field(wire_type, number, &mut rest, DecodeContext::default()).is_err() {
+            return true;
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::bolt_writer::BoltWriter;
+    use super::*;
+
+    const PUT: &[u8] = b"\x22\x03\x0a\x01k";
+    const COMPACTION: &[u8] = b"\x3a\x02\x08\x05";
+    const PUBLISH: &[u8] = b"\x08\x01\x12\x03PUT\x1a\x01/\x22\x02{}";
+
+    fn frame(index: u64, request: &'static [u8]) -> Vec<u8> {
+        let entry = Entry { kind: REQUEST_ENTRY, index, data: request.into() };
+        let record = Record { kind: ENTRY_RECORD, data: entry.encode_to_vec().into() }.encode_to_vec();
+        let padding = record.len().next_multiple_of(8) - record.len();
+        let mark = if padding > 0 { (0x80 | padding as u64) << 56 } else { 0 };
+        [&(record.len() as u64 | mark).to_le_bytes()[..], &record, &vec![0; padding]].concat()
+    }
+
+    /// The writes that a `db` with the entries up to 5 lacks.
+    fn lacking(files: &[Vec<u8>]) -> Result<u64, SnapshotError> {
+        let temp = tempfile::tempdir().unwrap();
+        let db = temp.path().join("db");
+        let mut bolt = BoltWriter::new(File::create(&db).unwrap(), 4096);
+        bolt.push(CONSISTENT_INDEX, &5u64.to_be_bytes()).unwrap();
+        bolt.end_bucket(schema::META).unwrap();
+        bolt.finish().unwrap();
+        for (number, bytes) in files.iter().enumerate() {
+            std::fs::write(temp.path().join(format!("{number:016x}.wal")), bytes).unwrap();
+        }
+        Backlog::read(&db, temp.path()).map(|backlog| backlog.writes)
+    }
+
+    #[test]
+    fn only_writes_after_the_saved_entry_count() {
+        let saved = [frame(4, PUT), frame(5, PUT), vec![0; 64]].concat();
+        assert_eq!(lacking(std::slice::from_ref(&saved)).unwrap(), 0);
+        let harmless = [frame(6, b""), frame(7, COMPACTION), frame(8, PUBLISH)].concat();
+        assert_eq!(lacking(&[saved.clone(), harmless]).unwrap(), 0);
+        let unsaved = [frame(6, PUT), frame(7, PUT)].concat();
+        assert_eq!(lacking(&[saved.clone(), unsaved.clone()]).unwrap(), 2);
+        assert_eq!(lacking(&[saved, unsaved, frame(7, b"")]).unwrap(), 1, "a new leader has overwritten one");
+    }
+
+    #[test]
+    fn a_log_that_cannot_be_read_to_its_end_never_passes() {
+        let torn = frame(6, PUT)[..12].to_vec();
+        assert_eq!(lacking(std::slice::from_ref(&torn)).unwrap(), 1);
+        assert!(lacking(&[torn, frame(7, b"")]).is_err());
+        assert!(lacking(&[]).is_err());
+    }
+}

@@ -1,0 +1,104 @@
+//! Members that start with the same `--initial-cluster`.
+
+use rustix::process::Signal;
+
+use super::{Bed, Seat, initial_cluster, members_when, ready, voters};
+
+const WAITS: &str = "waiting for a majority";
+
+#[tokio::test]
+async fn members_that_start_at_once_found_one_cluster_and_keep_it() {
+    let bed = Bed::new();
+    let seats = ["a", "b", "c"].map(Seat::new);
+    let list = initial_cluster(&seats.each_ref());
+    let start_all = || {
+        let mut processes = seats.each_ref().map(|seat| bed.spawn(seat, &[&list]));
+        processes.iter_mut().for_each(ready);
+        processes
+    };
+    let processes = start_all();
+    let ids = voters(seats[0].channel(), 3).await;
+    seats[0].put("k").await;
+    drop(processes);
+
+    let _processes = start_all();
+    for seat in &seats {
+        assert_eq!(voters(seat.channel(), 3).await, ids);
+        assert!(seat.has("k").await);
+    }
+}
+
+#[tokio::test]
+async fn any_majority_serves_and_a_late_member_takes_its_place() {
+    let bed = Bed::new();
+    let [a, b, c] = ["a", "b", "c"].map(Seat::new);
+    let list = initial_cluster(&[&a, &b, &c]);
+    // Each of the two proposes while the other is down, so one must give way.
+    let mut alone = bed.spawn(&c, &[&list]);
+    alone.wait_for_log(WAITS);
+    alone.end(Signal::KILL);
+    let mut second = bed.spawn(&b, &[&list, "--snapshot-count=1"]);
+    second.wait_for_log(WAITS);
+    let third = bed.start(&c, &[&list]);
+    assert!(third.read_log().contains("starts over"));
+    let name = std::fs::read_to_string(format!("/proc/{}/comm", third.id()));
+    assert_eq!(name.unwrap(), "etcd\n");
+    ready(&mut second);
+    b.put("k").await;
+
+    let before = members_when(b.channel(), |members| members.len() == 3).await;
+    let unstarted = before.iter().find(|member| member.name.is_empty()).expect("a is listed");
+    assert_eq!((&unstarted.peer_ur_ls[..], unstarted.is_learner), (&[a.peer_url()][..], false));
+    let _first = bed.start(&a, &[&list]);
+    assert_eq!(voters(a.channel(), 3).await, before.iter().map(|member| member.id).collect::<Vec<_>>());
+    drop(second);
+    assert!(a.has("k").await, "the late member counts for the quorum");
+}
+
+#[tokio::test]
+async fn a_wiped_member_founds_no_second_cluster() {
+    let bed = Bed::new();
+    let seats = ["a", "b", "c"].map(Seat::new);
+    let list = initial_cluster(&seats.each_ref());
+    let mut processes = seats.each_ref().map(|seat| bed.spawn(seat, &[&list]));
+    processes.iter_mut().for_each(ready);
+    let [a, b, c] = &seats;
+    voters(a.channel(), 3).await;
+    a.put("k").await;
+    drop(processes);
+
+    std::fs::remove_dir_all(bed.path("a")).unwrap();
+    let mut wiped = bed.spawn(a, &[&list]);
+    wiped.wait_for_log(WAITS);
+    let _others = [b, c].map(|seat| bed.spawn(seat, &[&list]));
+    ready(&mut wiped);
+    assert!(a.has("k").await);
+    voters(a.channel(), 3).await;
+}
+
+#[tokio::test]
+async fn a_member_with_another_token_stays_out() {
+    let bed = Bed::new();
+    let [a, b, c] = ["a", "b", "c"].map(Seat::new);
+    let list = initial_cluster(&[&a, &b, &c]);
+    let mut stranger = bed.spawn(&a, &[&list, "--initial-cluster-token=other"]);
+    stranger.wait_for_log(WAITS);
+    let second = bed.spawn(&b, &[&list]);
+    second.wait_for_log("a has another --initial-cluster or --initial-cluster-token");
+    let _third = bed.start(&c, &[&list]);
+    assert!(!stranger.wait().success());
+    assert!(stranger.read_log().contains("does not found a second cluster"));
+
+    let _corrected = bed.start(&a, &[&list]);
+    voters(a.channel(), 3).await;
+}
+
+#[test]
+fn a_list_that_does_not_fit_the_member_changes_nothing() {
+    let bed = Bed::new();
+    let [a, b] = ["a", "b"].map(Seat::new);
+    assert!(bed.refusal(&a, &[&initial_cluster(&[&b])]).contains("no member called a"));
+    assert!(bed.refusal(&a, &[&initial_cluster(&[&Seat::new("a"), &b])]).contains("this node advertises"));
+    assert!(bed.refusal(&a, &["--initial-cluster-state=existing"]).contains("no other member"));
+    assert!(!bed.path("a").exists());
+}
