@@ -47,7 +47,7 @@ pub struct Options {
     pub election_timeout: Duration,
     /// `http` or `https`, for the members' URLs.
     pub scheme: &'static str,
-    /// This node's URL for etcd's clients, if it is not the node's own address.
+    /// This node's URLs for etcd's clients, separated by commas, if they are not the node's own address.
     pub url: Option<String>,
     /// Where a snapshot is built. It needs twice the size of the keys and values.
     pub scratch: PathBuf,

@@ -5,10 +5,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use calamus_disk::RealDisk;
 use calamus_proto::v1::Setting;
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
+use crate::access::protections::Protections;
 use crate::backup::targets::Targets;
 use crate::config::file::ConfigFile;
 use crate::config::flags::{self, Variables};
@@ -18,7 +20,8 @@ use crate::monitor::Monitor;
 use crate::process::log;
 
 fn is_reloadable(setting: &Setting) -> bool {
-    ["log", "slow_ms", "no_metrics"].contains(&setting.name.as_str()) || setting.name.starts_with("backup.")
+    ["log", "slow_ms", "no_metrics", "drop_protection"].contains(&setting.name.as_str())
+        || setting.name.starts_with("backup.")
 }
 
 /// Puts the settings of a starting node into force.
@@ -53,13 +56,14 @@ pub async fn on_signal(
         let source = started.clone();
         match tokio::task::spawn_blocking(move || read_again(source)).await {
             Ok(Ok(config)) => take_up(&config, started, monitor, &targets),
-            Ok(Err(Failure { what, why, .. })) => error!(why, "nothing was reloaded: {what}"),
+            Ok(Err(Failure { what, why, next, .. })) => error!(why, next, "nothing was reloaded: {what}"),
             Err(panic) => error!(%panic, "nothing was reloaded"),
         }
     }
 }
 
 fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
+    let dir = config.dir.clone();
     // A pipe is empty the second time, and that would remove all targets.
     if let Some(path) = config.config.as_ref().filter(|path| path.exists() && !path.is_file()) {
         return Err(Failure::new(format!("{} cannot be read again", path.display()), "it is not a regular file", ""));
@@ -69,6 +73,10 @@ fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
         None => config.file = Some(ConfigFile::read(config.config.as_deref())?),
     }
     config.file.iter().try_for_each(ConfigFile::check_keys)?;
+    // The directory of a running node does not change.
+    config.node.dir = dir;
+    let (disk, targets) = (RealDisk::new(), config.file.as_ref().map(ConfigFile::targets).unwrap_or_default());
+    Protections::check_reload(&disk, &config, &targets)?.remember(&disk, &config)?;
     Ok(config)
 }
 

@@ -32,6 +32,8 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tracing::{error, info, warn};
 
+use crate::access::ports::Door;
+use crate::access::protections::Protections;
 use crate::access::{Access, Audit, certificates};
 use crate::backup::runs::Runs;
 use crate::backup::{hold, schedule};
@@ -119,18 +121,20 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let file = config.file.clone().map_or_else(|| ConfigFile::read(config.config.as_deref()), Ok)?;
     file.check_keys()?;
     let tls = certificates::load(config)?;
-    let dialer = certificates::dialer(tls.as_ref(), config);
+    let dialer = tls.dialer();
     peer::act_as(dialer.clone().into());
-    let audit = Audit::open(&config.security, tls.is_some())?;
+    let audit = Audit::open(&config.security, tls.has_tls())?;
     let disk = faults::from_environment(gate)?;
-    let probes = listener::start(config.monitoring.metrics_listen.as_ref()).await?;
-    let etcd_socket = etcd::listen(config)?;
+    let protections = Protections::check(&*disk, config, &tls, &file.targets())?;
+    let probes = listener::start(&tls.metrics).await?;
+    let etcd_sockets = etcd::listeners::listen(&tls)?;
     let opened = tokio::select! {
         opened = Box::pin(startup::open_with(config, disk)) => opened?,
         _ = signals.next() => return Ok(()),
     };
     let Opened { disk, engine, listening, first_start } = opened;
-    certificates::check(tls.as_ref(), &engine, config).inspect_err(|_| engine.close())?;
+    certificates::check(&tls, &engine, config).inspect_err(|_| engine.close())?;
+    protections.remember(&*disk, config).inspect_err(|_| engine.close())?;
     if let Some(limits) = file_system_limits(&config.dir) {
         warn!("{limits}");
     }
@@ -155,19 +159,20 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let (routes, health) = services::routes_with(&monitor, wishes.clone())
         .await
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
-    let routes = etcd::add_services(routes, &monitor, wishes, config, etcd_socket.as_ref());
+    let routes = etcd::add_services(routes, &monitor, wishes, config, &etcd_sockets);
     probes.get_or_init(|| monitor.clone());
     let (stop, limits) = (watch::Sender::new(()), Limits::new(config.security.limits));
-    let ports = [(listening.socket, Port::Own)].into_iter().chain(etcd_socket.map(|socket| (socket, Port::Etcd)));
+    let etcd_ports = etcd_sockets.into_iter().map(|one| (one.socket, Port::Etcd, one.port.door));
+    let ports = [(listening.socket, Port::Own, access.ports().own.clone())].into_iter().chain(etcd_ports);
     let start = |port| start_server(port, (&connections, &limits), &monitor, routes.clone(), config, stop.subscribe());
     let servers = ports.map(start).collect::<Result<Vec<_>, _>>()?;
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
 
     let member = LocalMember { node: &node, disk: &disk, config, health: &health, access: &access, began };
-    let cut_distrusted = |material| {
+    let cut_distrusted = || {
         let connections = connections.clone();
-        drop(tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections, material)));
+        drop(tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections)));
     };
     let result = tokio::select! {
         failed = Box::pin(member.run(first_start)) => failed,
@@ -179,7 +184,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         never = hold::keep(holds, node.engine(), targets.clone(), hold_bytes) => match never {},
         never = clock::follow_majority(&node) => match never {},
         failure = access.keep_current() => Err(failure),
-        never = certificates::keep_current(access.tls(), node.engine(), cut_distrusted) => match never {},
+        never = certificates::keep_current(access.ports(), node.engine(), cut_distrusted) => match never {},
         hand_over = signals.next() => {
             info!(hand_over, "shutting down");
             log::expect_shutdown();
@@ -235,7 +240,7 @@ async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> In
 
 /// Serves a port until the sender of `stopped` is dropped.
 fn start_server(
-    (socket, port): (std::net::TcpListener, Port),
+    (socket, port, door): (std::net::TcpListener, Port, Arc<Door>),
     (connections, limits): (&Arc<Connections>, &Arc<Limits>),
     monitor: &Arc<Monitor>,
     routes: Routes,
@@ -244,7 +249,8 @@ fn start_server(
 ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, Failure> {
     let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
     let socket = socket.map_err(|error| Failure::resource_limit("cannot use the socket", error))?;
-    let incoming = Handshakes::new(monitor.access.clone(), limits.clone()).run(connections.clone().accept(socket));
+    let incoming =
+        Handshakes::new(monitor.access.clone(), door, limits.clone()).run(connections.clone().accept(socket));
     let grpc = Admission::new(monitor, limits.clone(), port, Shortcut::new(&monitor.node, monitor.etcd.get(), routes));
     let etcd = etcd::Pages::new(monitor, grpc.clone(), limits.clone(), config);
     Ok(tokio::spawn(

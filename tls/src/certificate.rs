@@ -35,6 +35,15 @@ impl Holder {
     pub fn is_node(&self) -> bool {
         matches!(self, Holder::Node(_) | Holder::AnyNode)
     }
+
+    /// The common name. It is empty if the certificate has none, or several.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Holder::Node(name) | Holder::User(name) | Holder::Authority(name) => name,
+            Holder::AnyNode => NODE_MARK,
+        }
+    }
 }
 
 impl fmt::Display for Holder {
@@ -69,10 +78,23 @@ impl Certificate {
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Certificate> {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        let mut certificate = Certificate::of_holder(&parsed)?;
+        if parsed.is_ca() {
+            certificate.holder = Holder::Authority(common_name(parsed.subject()));
+        }
+        Some(certificate)
+    }
+
+    /// Parses a certificate that its holder presents. It then names a node or a user, even if it is marked `CA:TRUE`.
+    pub(crate) fn parse_holder(der: &[u8]) -> Option<Certificate> {
+        let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        Certificate::of_holder(&parsed)
+    }
+
+    fn of_holder(parsed: &X509Certificate<'_>) -> Option<Certificate> {
         let name = common_name(parsed.subject());
         let is_marked = parsed.subject().iter_organizational_unit().any(|unit| unit.as_str() == Ok(NODE_MARK));
         let holder = match name {
-            name if parsed.is_ca() => Holder::Authority(name),
             name if name == NODE_MARK => Holder::AnyNode,
             name if is_marked => Holder::Node(name),
             name => Holder::User(name),

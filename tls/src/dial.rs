@@ -13,7 +13,8 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 
-use crate::material::{Role, Tls};
+use crate::material::Tls;
+use crate::rules::Duty;
 use crate::verify::server_name;
 
 /// A connection, with or without TLS.
@@ -28,7 +29,7 @@ pub fn buffered<T: AsyncRead>(socket: T) -> BufReader<T> {
 /// The source of a connection error that a retry cannot mend: the other side has no acceptable certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Rejected(String);
+pub struct Rejected(pub(crate) String);
 
 /// How to connect to nodes. The default is without TLS.
 #[derive(Clone, Debug, Default)]
@@ -130,7 +131,7 @@ impl Source {
             Source::Fixed(config) => return config,
             Source::Files(tls) => tls,
         };
-        if tls.current().role == Role::Client {
+        if tls.current().duty == Duty::Client {
             let files = tls.clone();
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.reload(|_| Ok(()))).await {
                 tracing::warn!(%error, "connecting with the earlier certificates");

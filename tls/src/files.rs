@@ -5,9 +5,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use x509_parser::parse_x509_crl;
 
 use crate::certificate::Certificate;
+use crate::der::SEQUENCE;
 
 /// The name of the trusted authorities' file in a directory. The three names are those of a Kubernetes TLS secret.
 pub const AUTHORITIES: &str = "ca.crt";
@@ -22,15 +24,36 @@ const MAX_BYTES: u64 = 1 << 20;
 /// The files of one side of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    pub(crate) authorities: PathBuf,
+    pub(crate) authorities: Option<PathBuf>,
     /// The certificate and the key.
     pub(crate) own: Option<(PathBuf, PathBuf)>,
+    /// The certificate and the key for outgoing connections, if they are not `own`.
+    pub(crate) caller: Option<(PathBuf, PathBuf)>,
+    pub(crate) revocations: Option<PathBuf>,
 }
 
 impl Files {
     /// Trusts the authorities in this file, and presents no certificate.
     pub fn trusting(authorities: impl Into<PathBuf>) -> Files {
-        Files { authorities: authorities.into(), own: None }
+        Files { authorities: Some(authorities.into()), ..Files::without_authorities() }
+    }
+
+    /// Asks no caller for a certificate. Outgoing connections trust the authorities of the operating system.
+    #[must_use]
+    pub fn without_authorities() -> Files {
+        Files { authorities: None, own: None, caller: None, revocations: None }
+    }
+
+    /// Presents this certificate on outgoing connections, instead of that of [`Self::presenting`].
+    #[must_use]
+    pub fn calling_with(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Files {
+        Files { caller: Some((certificate.into(), key.into())), ..self }
+    }
+
+    /// Refuses the certificates on the revocation lists in this file, which is PEM or DER.
+    #[must_use]
+    pub fn revoking(self, lists: impl Into<PathBuf>) -> Files {
+        Files { revocations: Some(lists.into()), ..self }
     }
 
     /// Presents this certificate, which intermediate ones may follow in the same file.
@@ -42,7 +65,8 @@ impl Files {
     /// Uses `ca.crt` in a directory and, if either exists, `tls.crt` and `tls.key`.
     pub fn in_dir(dir: impl AsRef<Path>) -> Files {
         let [authorities, certificate, key] = [AUTHORITIES, CERTIFICATE, KEY].map(|name| dir.as_ref().join(name));
-        Files { authorities, own: (certificate.exists() || key.exists()).then_some((certificate, key)) }
+        let own = (certificate.exists() || key.exists()).then_some((certificate, key));
+        Files { own, ..Files::trusting(authorities) }
     }
 
     /// The file of the certificate, if there is one.
@@ -55,6 +79,16 @@ impl Files {
     #[must_use]
     pub fn key(&self) -> Option<&Path> {
         self.own.as_ref().map(|(_, key)| key.as_path())
+    }
+
+    /// The files of all keys.
+    pub fn keys(&self) -> impl Iterator<Item = &Path> {
+        self.own.iter().chain(&self.caller).map(|(_, key)| key.as_path())
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &PathBuf> {
+        let pairs = self.own.iter().chain(&self.caller).flat_map(|(certificate, key)| [certificate, key]);
+        self.authorities.iter().chain(pairs).chain(&self.revocations)
     }
 }
 
@@ -143,6 +177,32 @@ pub fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<(CertificateDer<'st
     let found = found.ok_or_else(|| not_found(path, bytes, "certificate", "x509"))?;
     let malformed = || FileError::new(path, "it holds a malformed certificate", "copy the file again");
     found.into_iter().map(|der| Certificate::parse(&der).map(|parsed| (der, parsed)).ok_or_else(malformed)).collect()
+}
+
+/// Parses the revocation lists in the contents of `path`, and returns their serial numbers without leading zeros.
+pub(crate) fn revoked_serials(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>, FileError> {
+    let unusable = || {
+        let next = "pass a whole list in PEM or DER, as `openssl ca -gencrl` writes it";
+        FileError::new(path, "it holds no complete revocation list", next)
+    };
+    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(pem_text(bytes).as_bytes()).collect();
+    let mut lists = lists.map_err(|_| unusable())?;
+    if lists.is_empty() {
+        if bytes.first() != Some(&SEQUENCE) {
+            return Err(unusable());
+        }
+        lists.push(bytes.to_vec().into());
+    }
+    let mut serials = Vec::new();
+    for list in &lists {
+        let mut rest: &[u8] = list;
+        while !rest.is_empty() {
+            let (after, parsed) = parse_x509_crl(rest).map_err(|_| unusable())?;
+            serials.extend(parsed.iter_revoked_certificates().map(|revoked| revoked.serial().to_bytes_be()));
+            rest = after.trim_ascii_start();
+        }
+    }
+    Ok(serials)
 }
 
 /// Parses the private key in the contents of `path`.

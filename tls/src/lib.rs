@@ -4,7 +4,11 @@
 //! | --- | --- |
 //! | `certificate` | what a certificate says, and whether it is a node's or a user's |
 //! | [`files`] | reads PEM files as people save them, and explains what is wrong with one |
-//! | `verify` | checks the other side's certificate |
+//! | `provider` | the cryptography: `ring`, and P-521 |
+//! | `rules` | what a set of files is for, and limits on names, versions and cipher suites |
+//! | `stand_in`, `der` | lets webpki check X.509 version 1, and holders that are marked as authorities |
+//! | `trust` | whether a chain is trusted, and in words why not |
+//! | `verify` | the checks within a handshake |
 //! | `material` | [`Tls`]: the contents of a set of files, which can be read again |
 //! | `dial` | [`Dialer`]: opens gRPC channels, with or without TLS |
 //! | `pki` | an authority in a directory (feature `pki`) |
@@ -14,15 +18,21 @@
 #![warn(missing_docs)]
 
 mod certificate;
+mod der;
 mod dial;
 pub mod files;
 mod material;
 #[cfg(feature = "pki")]
 pub mod pki;
+mod provider;
+mod rules;
+mod stand_in;
+mod trust;
 mod verify;
 
 pub use certificate::{Certificate, Holder, NODE_MARK, WARN_BEFORE_EXPIRY, date};
 pub use dial::{Dialer, Rejected, Transport, buffered};
 pub use files::{FileError, Files};
 pub use material::{Material, Role, Tls};
+pub use rules::{Duty, Protocols, Rules, Version};
 pub use rustls;

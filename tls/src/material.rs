@@ -1,20 +1,24 @@
 //! The checked contents of a set of files, and the handle that replaces them when the files change.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, Error, ServerConfig};
 
 use crate::certificate::{Certificate, Holder, NODE_MARK};
 use crate::files::{self, FileError, Files};
-use crate::verify::{KeyCheck, NodeCheck, PROVIDER, check_server, explain, is_valid_for, server_name};
+use crate::provider::load_key;
+use crate::rules::{Duty, Rules};
+use crate::stand_in::StandIn;
+use crate::trust::{Side, Trust};
+use crate::verify::{ClientCheck, NodeCheck, is_valid_for_host};
 
 const HTTP2: &[u8] = b"h2";
 const RENEW: &str = "renew it with `calamus pki renew`, or at the authority that issued it";
@@ -39,8 +43,17 @@ impl Tls {
     /// If a file is unreadable or malformed, the key belongs to another certificate, or a certificate has expired. For
     /// a node, also if its peers would reject the certificate.
     pub fn load(files: Files, role: Role) -> Result<Tls, FileError> {
+        Tls::load_for(files, role.into(), Rules::default())
+    }
+
+    /// As [`Tls::load`], for any duty and with limits on the other side.
+    ///
+    /// # Errors
+    /// As [`Tls::load`].
+    pub fn load_for(files: Files, duty: Duty, rules: Rules) -> Result<Tls, FileError> {
         let contents = read_all(&files)?;
-        Ok(Tls(Arc::new(Mutex::new(Arc::new(Material::new(files, role, contents)?)))))
+        let material = Material::new(files, duty, rules, contents)?;
+        Ok(Tls(Arc::new(Mutex::new(Arc::new(material)))))
     }
 
     /// The contents for new connections.
@@ -59,7 +72,7 @@ impl Tls {
         if contents == old.contents {
             return Ok(false);
         }
-        let new = Material::new(old.files.clone(), old.role, contents)?;
+        let new = Material::new(old.files.clone(), old.duty, old.trust.rules.clone(), contents)?;
         check(&new)?;
         *self.0.lock().expect("no panic while held") = Arc::new(new);
         Ok(true)
@@ -76,23 +89,22 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// The bytes of the authorities, the certificate and the key.
-type Contents = [Vec<u8>; 3];
+/// The bytes of each file.
+type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
 fn read_all(files: &Files) -> Result<Contents, FileError> {
-    let read = |path: Option<&Path>| path.map_or(Ok(Vec::new()), files::read);
-    Ok([files::read(&files.authorities)?, read(files.certificate())?, read(files.key())?])
+    files.all().map(|path| Ok((path.clone(), files::read(path)?))).collect()
 }
 
 /// One version of a set of files.
 pub struct Material {
     files: Files,
-    pub(crate) role: Role,
+    pub(crate) duty: Duty,
     contents: Contents,
-    authorities: Vec<Certificate>,
     own: Option<Own>,
-    roots: Arc<RootCertStore>,
-    clients: Arc<dyn ClientCertVerifier>,
+    /// What outgoing connections present, if it is not `own`.
+    caller: Option<Own>,
+    trust: Arc<Trust>,
     pub(crate) client_config: Arc<ClientConfig>,
     server_config: Option<Arc<ServerConfig>>,
 }
@@ -104,44 +116,55 @@ struct Own {
 }
 
 impl Material {
-    fn new(files: Files, role: Role, contents: Contents) -> Result<Material, FileError> {
-        let (roots, authorities) = trust(&files.authorities, &contents[0])?;
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone()).build();
-        let clients = clients.expect("there is an authority");
-        let own = files.own.as_ref().map(|(certificate, key)| Own::new(certificate, key, &contents)).transpose()?;
-        let key = own.as_ref().map(|own| &own.key);
-        let client_config = client_config(NodeCheck { roots: roots.clone(), caller: role }, key);
-        let server_config = key.filter(|_| role == Role::Node).map(|key| server_config(&roots, key));
-        let material =
-            Material { files, role, contents, authorities, own, roots, clients, client_config, server_config };
-        if role == Role::Node {
+    fn new(files: Files, duty: Duty, rules: Rules, contents: Contents) -> Result<Material, FileError> {
+        let mut trust = Trust::new(rules);
+        if let Some(path) = &files.authorities {
+            trust.add_authorities(path, &contents[path], duty)?;
+        } else if duty != Duty::Server {
+            trust.add_system_authorities();
+        }
+        if let Some(path) = &files.revocations {
+            trust.add_revocations(path, &contents[path])?;
+        }
+        let trust = Arc::new(trust);
+
+        let load = |(certificate, key): &(PathBuf, PathBuf)| Own::new(certificate, key, &contents);
+        let own = files.own.as_ref().map(load).transpose()?;
+        let caller = files.caller.as_ref().map(load).transpose()?;
+        let client_config = client_config(&trust, duty, caller.as_ref().or(own.as_ref()));
+        let server_config = own.as_ref().filter(|_| duty != Duty::Client).map(|own| server_config(&trust, duty, own));
+        let material = Material { files, duty, contents, own, caller, trust, client_config, server_config };
+        if duty == Duty::Node {
             material.check_as_peers_would()?;
         }
         Ok(material)
     }
 
     fn check_as_peers_would(&self) -> Result<(), FileError> {
+        let authorities = self.files.authorities.as_deref().unwrap_or(Path::new(files::AUTHORITIES));
         let (Some(own), Some(path)) = (&self.own, self.files.certificate()) else {
             let next = "pass a directory that `calamus pki node` has made, or --tls-cert and --tls-key";
-            return Err(FileError::new(&self.files.authorities, "a node also needs a certificate and a key", next));
+            return Err(FileError::new(authorities, "a node also needs a certificate and a key", next));
         };
         let holder = &own.chain[0].holder;
         if !holder.is_node() {
             let next = format!(
                 "use the files from `calamus pki node`; another authority must issue the subject OU={NODE_MARK}, \
-                 CN=<the node's name>, or CN={NODE_MARK} for all nodes"
+                 CN=<the node's name>, or CN={NODE_MARK} for all nodes; for the certificates of an etcd, use \
+                 --peer-cert-file and --cert-file"
             );
             return Err(FileError::new(path, format!("it is the certificate of {holder}, not of a node"), next));
         }
-        let (first, rest, now) = (&own.key.cert[0], &own.key.cert[1..], UnixTime::now());
-        let checked = check_server(&self.roots, first, rest, now);
-        checked.and_then(|()| self.clients.verify_client_cert(first, rest, now).map(drop)).map_err(|error| {
-            let next = format!(
-                "check that {} holds its authority and that intermediate certificates follow it, or have it issued again",
-                self.files.authorities.display()
-            );
-            FileError::new(path, format!("the certificate {}", explain(&error, &own.chain[0])), next)
-        })
+        for side in [Side::Server, Side::Client] {
+            if let Err(why) = self.check(&own.key.cert, side, SystemTime::now()) {
+                let next = format!(
+                    "check that {} holds its authority and that intermediate certificates follow it, or have it issued again",
+                    authorities.display()
+                );
+                return Err(FileError::new(path, why, next));
+            }
+        }
+        Ok(())
     }
 
     /// The files that this was read from.
@@ -159,10 +182,14 @@ impl Material {
     /// The certificate that expires first among the holder's, the intermediate ones and their authority's.
     #[must_use]
     pub fn first_to_expire(&self) -> Option<&Certificate> {
-        let chain = &self.own.as_ref()?.chain;
-        let issuer = Holder::Authority(chain.last()?.issuer.clone());
-        let authority = self.authorities.iter().filter(|one| one.holder == issuer).max_by_key(|one| one.expires);
-        chain.iter().chain(authority).min_by_key(|one| one.expires)
+        let mut all = Vec::new();
+        for Own { chain, .. } in self.own.iter().chain(&self.caller) {
+            let issuer = Holder::Authority(chain.last()?.issuer.clone());
+            let issuers = self.trust.authorities.iter().filter(|one| one.holder == issuer);
+            all.extend(chain);
+            all.extend(issuers.max_by_key(|one| one.expires));
+        }
+        all.into_iter().min_by_key(|one| one.expires)
     }
 
     /// Checks that the certificate fits the node `name`, and the `host` at which clients reach it.
@@ -178,15 +205,14 @@ impl Material {
             let why = format!("it is the certificate of the node {named:?}, and this is {name:?}");
             return Err(FileError::new(path, why, "give each node its own files"));
         }
-        let is_covered = |host: &&str| server_name(host).is_some_and(|host| is_valid_for(&own.key.cert[0], &host));
-        let Some(host) = host.filter(|host| !is_covered(host)) else { return Ok(()) };
+        let Some(host) = host.filter(|host| !is_valid_for_host(&own.key.cert[0], host)) else { return Ok(()) };
         let why = format!("it is valid for {}, and this node advertises {host}", certificate.host_list());
         let next = format!("issue it again with `calamus pki node DIR NAME --host {host}`, or change --advertise");
         Err(FileError::new(path, why, next))
     }
 
-    /// The configuration for accepting connections; `None` for a client. It lets any certificate through, so the caller
-    /// must pass the client's to [`Self::check_client`].
+    /// The configuration for accepting connections; `None` for a client. Except for [`Duty::Server`] it lets any
+    /// certificate through, so the caller must pass the client's to [`Self::check_client`].
     #[must_use]
     pub fn server_config(&self) -> Option<Arc<ServerConfig>> {
         self.server_config.clone()
@@ -195,64 +221,72 @@ impl Material {
     /// Checks the chain that a client presented at the time `at`, and returns the client's certificate.
     ///
     /// # Errors
-    /// Why the chain does not lead to a trusted authority.
+    /// Why the chain does not lead to a trusted authority, is revoked, or has no allowed name.
     pub fn check_client(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> Result<Certificate, String> {
-        let malformed = || "the certificate is malformed".to_owned();
-        let (first, rest) = chain.split_first().ok_or_else(malformed)?;
-        let parsed = Certificate::parse(first).ok_or_else(malformed)?;
-        let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
-        match self.clients.verify_client_cert(first, rest, at) {
-            Ok(_) => Ok(parsed),
-            Err(error) => Err(format!("the certificate {}", explain(&error, &parsed))),
-        }
+        self.check(chain, Side::Client, at)
+    }
+
+    /// Whether a trusted authority has issued this chain for a client, even if it is revoked or has no allowed name.
+    #[must_use]
+    pub fn knows_client(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
+        let Some((first, rest)) = chain.split_first() else { return false };
+        self.trust.check_chain(first, rest, Side::Client, unix_time(at)).is_ok()
+    }
+
+    /// Whether this chain would also be trusted if a server presented it, for some host.
+    #[must_use]
+    pub fn trusts_as_server(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
+        self.check(chain, Side::Server, at).is_ok_and(|certificate| !certificate.hosts.is_empty())
+    }
+
+    fn check(&self, chain: &[CertificateDer<'_>], side: Side, at: SystemTime) -> Result<Certificate, String> {
+        let (first, rest) = chain.split_first().ok_or("the certificate is malformed")?;
+        self.trust.check(first, rest, side, unix_time(at))
     }
 }
 
-fn trust(path: &Path, bytes: &[u8]) -> Result<(Arc<RootCertStore>, Vec<Certificate>), FileError> {
-    let (mut roots, mut authorities) = (RootCertStore::empty(), Vec::new());
-    let found = files::certificates(path, bytes)?;
-    // rustls ignores the dates of an authority, and most other clients do not.
-    for (der, parsed) in found.iter().filter(|(_, parsed)| parsed.expires > SystemTime::now()) {
-        roots.add(der.clone()).map_err(|error| FileError::new(path, error, "remove that certificate from the file"))?;
-        authorities.push(parsed.clone());
-    }
-    if authorities.is_empty() {
-        let why = format!("the certificate of {} {}", found[0].1.holder, found[0].1.expiry());
-        return Err(FileError::new(path, why, "replace the authority: see `calamus pki rotate`"));
-    }
-    Ok((Arc::new(roots), authorities))
+fn unix_time(at: SystemTime) -> UnixTime {
+    UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 impl Own {
-    fn new(certificate: &Path, key: &Path, [_, certificate_bytes, key_bytes]: &Contents) -> Result<Own, FileError> {
-        let (ders, chain): (Vec<_>, Vec<_>) = files::certificates(certificate, certificate_bytes)?.into_iter().unzip();
+    fn new(certificate: &Path, key: &Path, contents: &Contents) -> Result<Own, FileError> {
+        let found = files::certificates(certificate, &contents[certificate])?;
+        let (ders, mut chain): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        chain[0] = Certificate::parse_holder(&ders[0]).expect("it has been parsed before");
         if chain[0].expires < SystemTime::now() {
             return Err(FileError::new(certificate, format!("it {}", chain[0].expiry()), RENEW));
         }
-        let certified = CertifiedKey::from_der(ders, files::key(key, key_bytes)?, &PROVIDER);
-        let certified = certified.map_err(|error| match error {
-            Error::InconsistentKeys(_) => FileError::new(
+        let Some(signing_key) = load_key(&files::key(key, &contents[key])?) else {
+            let next = "use P-256, P-384, P-521, Ed25519, or RSA of 2048 to 4096 bits";
+            return Err(FileError::new(key, "its type is not supported", next));
+        };
+        let readable = CertifiedKey::new(vec![StandIn::of(&ders[0]).der], signing_key.clone());
+        match readable.keys_match() {
+            Ok(()) => Ok(Own { chain, key: Arc::new(CertifiedKey::new(ders, signing_key)) }),
+            Err(Error::InconsistentKeys(_)) => Err(FileError::new(
                 key,
                 format!("it is the key of another certificate than {}", certificate.display()),
                 "copy both files from the same place; a holder's certificate comes first in its file",
-            ),
-            Error::InvalidCertificate(_) => FileError::new(certificate, error, "have it issued as X.509 version 3"),
-            _ => FileError::new(
-                key,
-                "its type is not supported",
-                "use P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits",
-            ),
-        })?;
-        Ok(Own { chain, key: Arc::new(certified) })
+            )),
+            Err(error) => Err(FileError::new(certificate, error, "have it issued again")),
+        }
+    }
+
+    fn resolver(&self) -> Arc<SingleCertAndKey> {
+        Arc::new(SingleCertAndKey::from(self.key.clone()))
     }
 }
 
-fn client_config(check: NodeCheck, key: Option<&Arc<CertifiedKey>>) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(PROVIDER.clone()).with_safe_default_protocol_versions();
-    let builder =
-        builder.expect("ring has both versions").dangerous().with_custom_certificate_verifier(Arc::new(check));
-    let mut config = match key {
-        Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone()))),
+fn client_config(trust: &Arc<Trust>, duty: Duty, own: Option<&Own>) -> Arc<ClientConfig> {
+    let protocols = &trust.rules.protocols;
+    let builder = ClientConfig::builder_with_provider(protocols.provider())
+        .with_protocol_versions(&protocols.versions())
+        .expect("each version has a suite")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(NodeCheck { trust: trust.clone(), caller: duty }));
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(own.resolver()),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![HTTP2.to_vec()];
@@ -260,12 +294,18 @@ fn client_config(check: NodeCheck, key: Option<&Arc<CertifiedKey>>) -> Arc<Clien
     Arc::new(config)
 }
 
-fn server_config(roots: &RootCertStore, key: &Arc<CertifiedKey>) -> Arc<ServerConfig> {
-    let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
-        .with_safe_default_protocol_versions()
-        .expect("ring has both versions")
-        .with_client_cert_verifier(Arc::new(KeyCheck { authorities: roots.subjects() }))
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
+fn server_config(trust: &Arc<Trust>, duty: Duty, own: &Own) -> Arc<ServerConfig> {
+    let protocols = &trust.rules.protocols;
+    let builder = ServerConfig::builder_with_provider(protocols.provider())
+        .with_protocol_versions(&protocols.versions())
+        .expect("each version has a suite");
+    let builder = if trust.authorities.is_empty() {
+        builder.with_no_client_auth()
+    } else {
+        let required = (duty == Duty::Server).then(|| trust.clone());
+        builder.with_client_cert_verifier(Arc::new(ClientCheck { hints: trust.hints(), required }))
+    };
+    let mut config = builder.with_cert_resolver(own.resolver());
     config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

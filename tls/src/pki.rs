@@ -20,10 +20,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData,
 };
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, alg_id};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::certificate::{Certificate, Holder, NODE_MARK};
+use crate::der::{self, OCTET_STRING, SEQUENCE};
 use crate::files::{self, AUTHORITIES, CERTIFICATE, FileError, KEY};
 use crate::verify::server_name;
 
@@ -87,8 +88,10 @@ impl Authority {
             let next = "name the directory that `calamus pki init` has made";
             return Err(FileError::new(&key_path, "it does not exist", next));
         }
-        let key = KeyPair::try_from(&files::key(&key_path, &files::read(&key_path)?)?)
-            .map_err(|error| FileError::new(&key_path, error, "convert it with `openssl pkcs8 -topk8 -nocrypt`"))?;
+        let Some(key) = key_pair(&files::key(&key_path, &files::read(&key_path)?)?) else {
+            let next = "use an authority with P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits";
+            return Err(FileError::new(&key_path, "its type is not supported", next));
+        };
         let has_key = |der: &CertificateDer<'_>| {
             X509Certificate::from_der(der)
                 .is_ok_and(|(_, one)| *one.public_key().subject_public_key.data == *key.der_bytes())
@@ -240,6 +243,20 @@ pub fn check_host(host: &str) -> Result<String, String> {
         Some(_) if !host.contains('%') => Ok(host.to_owned()),
         _ => Err(format!("{host:?} is not a host name or IP address without a port")),
     }
+}
+
+/// Loads a key in any of its encodings. rcgen reads only PKCS #8, which is a wrapper around the other two.
+fn key_pair(key: &PrivateKeyDer<'_>) -> Option<KeyPair> {
+    const VERSION_0: &[u8] = &[0x02, 0x01, 0x00];
+    let algorithms = match key {
+        PrivateKeyDer::Pkcs1(_) => vec![alg_id::RSA_ENCRYPTION],
+        PrivateKeyDer::Sec1(_) => vec![alg_id::ECDSA_P256, alg_id::ECDSA_P384],
+        _ => return KeyPair::try_from(key).ok(),
+    };
+    algorithms.iter().find_map(|algorithm| {
+        let fields = [VERSION_0, &der::wrap(SEQUENCE, algorithm), &der::wrap(OCTET_STRING, key.secret_der())].concat();
+        KeyPair::try_from(&PrivateKeyDer::Pkcs8(der::wrap(SEQUENCE, &fields).into())).ok()
+    })
 }
 
 fn read_holder(dir: &Path) -> Result<Certificate, FileError> {

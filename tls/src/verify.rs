@@ -1,62 +1,34 @@
-//! Checks the other side's certificate, and says in words why it fails.
+//! The checks within a handshake.
 //!
-//! A node completes the handshake with any client that holds the key of the certificate it presents, and checks the
-//! chain afterwards ([`crate::Material::check_client`]). A TLS alert could not tell the client what is wrong, and in
-//! TLS 1.3 it would arrive after the client has sent its request.
+//! On its own port, a node completes the handshake with any client that holds the key of the certificate it presents,
+//! and checks the chain afterwards ([`crate::Material::check_client`]). A TLS alert could not tell the client what is
+//! wrong, and in TLS 1.3 it would arrive after the client has sent its request.
+//!
+//! With [`Duty::Server`] the handshake itself fails, as it does on etcd. etcd's clients then use another member.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::verify_server_name;
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
 
-use crate::certificate::{Certificate, date};
-use crate::material::Role;
+use crate::dial::Rejected;
+use crate::provider::PROVIDER;
+use crate::rules::Duty;
+use crate::stand_in::StandIn;
+use crate::trust::{Side, Trust};
 
-pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
-
-/// Completes the sentence "the certificate ...".
-pub(crate) fn explain(error: &Error, certificate: &Certificate) -> String {
-    use CertificateError as Why;
-    let why = match error {
-        Error::InvalidCertificate(Why::Expired | Why::ExpiredContext { .. }) if certificate.expires_soon() => {
-            certificate.expiry()
-        }
-        Error::InvalidCertificate(Why::Expired | Why::ExpiredContext { .. }) => {
-            "depends on an intermediate certificate that has expired".to_owned()
-        }
-        Error::InvalidCertificate(Why::NotValidYet | Why::NotValidYetContext { .. }) => {
-            format!("is not valid before {}, or a clock is wrong", date(certificate.begins))
-        }
-        Error::InvalidCertificate(Why::UnknownIssuer | Why::BadSignature) => {
-            format!("is signed by {:?}, which is not a trusted authority", certificate.issuer)
-        }
-        Error::InvalidCertificate(Why::InvalidPurpose | Why::InvalidPurposeContext { .. }) => {
-            "lacks an extended key usage: a user needs clientAuth, and a node also serverAuth".to_owned()
-        }
-        other => format!("is not acceptable: {other}"),
-    };
-    format!("of {} {why}", certificate.holder)
+fn is_valid_for(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let stand_in = StandIn::of(der);
+    ParsedCertificate::try_from(&stand_in.der).and_then(|parsed| verify_server_name(&parsed, host)).is_ok()
 }
 
-/// Checks that a server's chain leads to one of the authorities.
-pub(crate) fn check_server(
-    roots: &RootCertStore,
-    own: &CertificateDer<'_>,
-    intermediates: &[CertificateDer<'_>],
-    now: UnixTime,
-) -> Result<(), Error> {
-    let algorithms = PROVIDER.signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&ParsedCertificate::try_from(own)?, roots, intermediates, now, algorithms)
-}
-
-pub(crate) fn is_valid_for(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
-    ParsedCertificate::try_from(der).and_then(|parsed| verify_server_name(&parsed, host)).is_ok()
+pub(crate) fn is_valid_for_host(der: &CertificateDer<'_>, host: &str) -> bool {
+    server_name(host).is_some_and(|host| is_valid_for(der, &host))
 }
 
 /// The name to verify for a host, which may be an IPv6 address in brackets with a zone.
@@ -74,7 +46,8 @@ macro_rules! signature_checks {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, certificate, signature, &PROVIDER.signature_verification_algorithms)
+            let stand_in = StandIn::of(certificate);
+            verify_tls12_signature(message, &stand_in.der, signature, &PROVIDER.signature_verification_algorithms)
         }
 
         fn verify_tls13_signature(
@@ -83,7 +56,8 @@ macro_rules! signature_checks {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, certificate, signature, &PROVIDER.signature_verification_algorithms)
+            let stand_in = StandIn::of(certificate);
+            verify_tls13_signature(message, &stand_in.der, signature, &PROVIDER.signature_verification_algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -93,11 +67,12 @@ macro_rules! signature_checks {
 }
 
 /// A client checks a node's host name. A node checks instead that its peer is a node: peers move, and are found by
-/// their IP addresses, and every message between nodes names its recipient.
+/// their IP addresses, and every message between nodes names its recipient. Without the mark of a node, only the host
+/// name tells a peer from other holders of the authority's certificates.
 #[derive(Debug)]
 pub(crate) struct NodeCheck {
-    pub roots: Arc<RootCertStore>,
-    pub caller: Role,
+    pub trust: Arc<Trust>,
+    pub caller: Duty,
 }
 
 impl ServerCertVerifier for NodeCheck {
@@ -109,16 +84,18 @@ impl ServerCertVerifier for NodeCheck {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = Certificate::parse(own).ok_or(CertificateError::BadEncoding)?;
-        let why = match (check_server(&self.roots, own, intermediates, now), self.caller) {
-            (Err(error), _) => format!("{}; compare ca.crt on both sides, or renew it", explain(&error, &parsed)),
-            (Ok(()), Role::Node) if !parsed.holder.is_node() => format!("belongs to {}, not to a node", parsed.holder),
-            (Ok(()), Role::Client) if !is_valid_for(own, host) => format!(
+        let checked = self.trust.check(own, intermediates, Side::Server, now);
+        let parsed =
+            checked.map_err(|why| Error::General(format!("{why}; compare ca.crt on both sides, or renew it")))?;
+        let why = match self.caller {
+            Duty::Node if parsed.holder.is_node() => return Ok(ServerCertVerified::assertion()),
+            Duty::Node => format!("belongs to {}, not to a node", parsed.holder),
+            _ if is_valid_for(own, host) => return Ok(ServerCertVerified::assertion()),
+            _ => format!(
                 "is valid for {}, not for {}; use such an address, or add this one with `calamus pki node`",
                 parsed.host_list(),
                 host.to_str()
             ),
-            (Ok(()), _) => return Ok(ServerCertVerified::assertion()),
         };
         Err(Error::General(format!("the certificate {why}")))
     }
@@ -126,27 +103,33 @@ impl ServerCertVerifier for NodeCheck {
     signature_checks!();
 }
 
-/// Asks a client for a certificate, and checks only that the client holds its key.
+/// Asks a client for a certificate, and checks that the client holds its key.
 #[derive(Debug)]
-pub(crate) struct KeyCheck {
-    pub authorities: Vec<DistinguishedName>,
+pub(crate) struct ClientCheck {
+    pub hints: Vec<DistinguishedName>,
+    /// If this is set, the handshake fails without a certificate that it trusts.
+    pub required: Option<Arc<Trust>>,
 }
 
-impl ClientCertVerifier for KeyCheck {
+impl ClientCertVerifier for ClientCheck {
     fn client_auth_mandatory(&self) -> bool {
-        false
+        self.required.is_some()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.authorities
+        &self.hints
     }
 
     fn verify_client_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if let Some(trust) = &self.required {
+            let checked = trust.check(own, intermediates, Side::Client, now);
+            checked.map_err(|why| CertificateError::Other(OtherError(Arc::new(Rejected(why)))))?;
+        }
         Ok(ClientCertVerified::assertion())
     }
 

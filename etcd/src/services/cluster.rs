@@ -171,7 +171,7 @@ impl Etcd {
         let urls = self.applied()?.state.urls;
         let describe = |member: v1::Member| {
             let own = format!("{}://{}", self.options().scheme, member.address);
-            let client_ur_ls = vec![urls.get(&member.raft_id).unwrap_or(&own).clone()];
+            let client_ur_ls = urls.get(&member.raft_id).unwrap_or(&own).split(',').map(str::to_owned).collect();
             Member {
                 id: member.raft_id,
                 name: member.name,

@@ -3,40 +3,24 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::Context;
-use std::time::SystemTime;
 
 use calamus_proto::v1::Consistency;
 use calamus_proto::{ROUTING_METADATA, TOKEN_METADATA};
 use calamus_replication::error::{Outcome, TxnError, reason};
 use calamus_tls::Holder;
-use calamus_tls::rustls::pki_types::CertificateDer;
 use tokio::sync::futures::OwnedNotified;
 use tonic::codegen::http::HeaderMap;
 
 use super::audit::Event;
-use super::calls::{Call, Need};
+use super::calls::{Call, Need, SCRAPE};
 use super::policy::{Policy, StoredUser};
+pub use super::proof::Proof;
 use super::rights::{Rights, Verdict};
 use super::sign_in::{Token, bad_token};
 use super::{Access, etcd};
 use crate::peer::clock;
-
-/// What a connection has proved in its handshake.
-pub enum Proof {
-    /// It has no TLS.
-    Plain,
-    NoCertificate,
-    /// A trusted authority had signed this chain at that time.
-    Certificate {
-        who: Who,
-        chain: Vec<CertificateDer<'static>>,
-        at: SystemTime,
-    },
-    /// Why its certificate is not accepted.
-    BadCertificate(String),
-}
 
 #[derive(Clone)]
 pub enum Who {
@@ -92,6 +76,9 @@ const REFUSALS: [&str; 10] = [
     reason::CLIENT_LIMIT,
 ];
 
+/// Every caller of an own port that hides etcd's keys.
+static UNKNOWN: LazyLock<(StoredUser, Rights)> = LazyLock::new(|| (StoredUser::default(), Rights::all_but_etcd()));
+
 type Check = Box<dyn Fn(&Rights) -> Verdict + Send + Sync>;
 
 /// The caller of one gRPC call. Admission puts it into the request's extensions. The default passes every check: it
@@ -102,6 +89,8 @@ pub struct Caller(Option<Arc<State>>);
 struct State {
     access: Arc<Access>,
     who: Who,
+    /// etcd's rules for clients have let it in, so it needs no name until users are switched on.
+    is_client: bool,
     from: SocketAddr,
     call: &'static Call,
     /// The call's need, or less for a client that only looks for the leader.
@@ -129,13 +118,23 @@ impl Caller {
         }
         let who = identify(access, proof, call, headers);
         let is_routing = call.serves_routing() && headers.contains_key(ROUTING_METADATA);
+        let is_client = matches!(proof, Proof::Client { .. });
+        let need = if is_client && std::ptr::eq(call, &SCRAPE) {
+            // etcd shows its metrics to every caller that it has let in.
+            Need::Tls
+        } else if is_routing {
+            Need::Identity
+        } else {
+            call.need
+        };
         let (standing, claimed, what, is_recorded) = Default::default();
         let caller = Caller(Some(Arc::new(State {
             access: access.clone(),
             who: who.clone().unwrap_or(Who::Anonymous),
+            is_client,
             from,
             call,
-            need: if is_routing { Need::Identity } else { call.need },
+            need,
             standing,
             allowed_at: AtomicU64::new(u64::MAX),
             claimed,
@@ -168,6 +167,11 @@ impl Caller {
         matches!(self.who(), Who::Node(_))
     }
 
+    /// Whether its port lets it do everything while users are switched off, even without a name.
+    pub fn is_trusted_by_port(&self) -> bool {
+        self.0.as_ref().is_none_or(|state| state.is_client || state.access.allow_plain)
+    }
+
     pub fn address(&self) -> Option<IpAddr> {
         self.0.as_ref().map(|state| client_address(state.from))
     }
@@ -193,6 +197,9 @@ impl Caller {
         let verdict = |(user, rights): (&StoredUser, &Rights)| {
             let needed = if let Need::Right(privilege) = state.need { rights.has(privilege) } else { Ok(()) };
             needed.and_then(|()| check(rights)).map_err(|what| {
+                if state.access.ports.hides_etcd {
+                    return etcd_is_hidden();
+                }
                 let text = format!(
                     "the user {:?} may not {what}; nothing was changed; `calamus auth whoami` shows the user's rights",
                     user.name
@@ -307,13 +314,16 @@ impl Caller {
 impl State {
     fn needs_policy(&self) -> bool {
         let is_open = matches!(self.need, Need::Nothing | Need::Tls | Need::Node | Need::Etcd);
-        self.access.tls.is_some() && !is_open && !matches!(self.who, Who::Node(_))
+        let has_limits = self.access.tls.is_some() || self.access.ports.hides_etcd && self.need == Need::Data;
+        has_limits && !is_open && !matches!(self.who, Who::Node(_))
     }
 
     /// The caller's user, or `None` while access control is off.
     fn user<'a>(&self, policy: &'a Policy) -> Result<Option<(&'a StoredUser, &'a Rights)>, TxnError> {
         let user = match &self.who {
             Who::Node(_) => return Ok(None),
+            _ if self.access.ports.hides_etcd => return Ok(Some((&UNKNOWN.0, &UNKNOWN.1))),
+            Who::Anonymous if self.is_client && !self.access.is_on(policy) => None,
             Who::Anonymous if self.access.allow_plain && !policy.is_enabled() && !self.call.is_about_users() => None,
             Who::Anonymous => {
                 let text = "this call needs a certificate or a token: pass --certs with a user's directory, or --user";
@@ -341,6 +351,12 @@ impl State {
     }
 }
 
+fn etcd_is_hidden() -> TxnError {
+    let text = "etcd's keys are served only at the addresses of --etcd-listen, because these have TLS and this port \
+                checks no caller; use such an address, or start the node with --peer-trusted-ca-file or with --etcd";
+    TxnError::invalid(reason::PERMISSION_DENIED, text)
+}
+
 /// Fails unless this call may come without TLS.
 fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
     let is_open = access.tls.is_none() || access.allow_plain && !access.policy()?.is_enabled();
@@ -356,15 +372,25 @@ fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
 
 fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) -> Result<Who, TxnError> {
     let by_certificate = match proof {
+        Proof::Barred(error) => return Err(error.clone()),
         _ if call.need == Need::Nothing => return Ok(Who::Anonymous),
-        Proof::Plain if call.need == Need::Etcd => check_plain(access, call).map(|()| &Who::Anonymous)?,
-        Proof::Plain => return check_plain(access, call).map(|()| Who::Anonymous),
+        Proof::Plain | Proof::Encrypted => {
+            check_plain(access, call)?;
+            if call.need != Need::Etcd {
+                return Ok(Who::Anonymous);
+            }
+            if access.ports.hides_etcd {
+                return Err(etcd_is_hidden());
+            }
+            Who::Anonymous
+        }
         Proof::BadCertificate(why) => {
             let text = format!("{why}; get a current one from this cluster's authority: `calamus pki`");
             return Err(TxnError::invalid(reason::BAD_CERTIFICATE, text));
         }
-        Proof::NoCertificate => &Who::Anonymous,
-        Proof::Certificate { who, .. } => who,
+        Proof::NoCertificate => Who::Anonymous,
+        Proof::Certificate { who, .. } => who.clone(),
+        Proof::Client { user, .. } => user.clone().map_or(Who::Anonymous, Who::Certificate),
     };
     match (call.need, headers.get(TOKEN_METADATA)) {
         (Need::Node, _) if !matches!(by_certificate, Who::Node(_)) => {
@@ -372,9 +398,9 @@ fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) ->
         }
         (Need::Etcd, _) => {
             let token = etcd::token_of(headers).and_then(|token| access.token(&[b"Bearer ", token].concat()).ok());
-            Ok(token.map_or_else(|| by_certificate.clone(), Who::Token))
+            Ok(token.map_or(by_certificate, Who::Token))
         }
-        (Need::Node | Need::Tls, _) | (_, None) => Ok(by_certificate.clone()),
+        (Need::Node | Need::Tls, _) | (_, None) => Ok(by_certificate),
         (_, Some(header)) => access.token(header.as_bytes()).map(Who::Token),
     }
 }

@@ -1,7 +1,7 @@
 //! The caller of a call of etcd's API. Its permissions are grants on the tree `$etcd`.
 //!
 //! Users are checked if access control is on, or if etcd's own switch is. That one also works without TLS, as it does in
-//! etcd, and then guards only this API. A node that requires TLS serves no key to a caller without a certificate or a
+//! etcd, and then guards only this API. A node with `--certs` serves no key to a caller without a certificate or a
 //! token, whatever the switches say.
 //!
 //! Admission refuses no such call for its token, because etcd's clients send old tokens with calls that need none.
@@ -50,7 +50,7 @@ impl Visit {
         let is_on = policy.guards_etcd();
         let user = match self.caller.who() {
             Who::Node(_) => return Ok(None),
-            _ if !is_on && self.access.allows_plain() => return Ok(None),
+            _ if !is_on && self.caller.is_trusted_by_port() => return Ok(None),
             Who::Certificate(_) if !is_on => return Ok(None),
             _ if self.has_bad_token => Err((reason::BAD_TOKEN, Refusal::INVALID_TOKEN)),
             Who::Anonymous => Err((reason::NOT_SIGNED_IN, Refusal::USER_EMPTY)),

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //! calls          the table of all gRPC calls, with what each needs
+//! ports          which port has TLS, and whom it lets in
+//! proof          what one connection has proved there
 //! caller         the identity behind one call, and its checks
 //! etcd           the same for a call of etcd's API
 //! policy         users and roles, as stored in the tree `$auth`
@@ -11,6 +13,7 @@
 //! sign_in        exchanges a password for a token
 //! throttle       slows down wrong passwords
 //! certificates   this node's files: loading, reloading, expiry
+//! protections    what a restart must not drop
 //! audit          the audit log
 //! ```
 //!
@@ -39,6 +42,9 @@ pub mod change;
 pub mod etcd;
 pub mod password;
 pub mod policy;
+pub mod ports;
+pub mod proof;
+pub mod protections;
 pub mod rights;
 mod sign_in;
 mod throttle;
@@ -58,6 +64,7 @@ use tokio::sync::Notify;
 pub use self::audit::{Audit, Event};
 pub use self::caller::Caller;
 use self::policy::Policy;
+use self::ports::Ports;
 use self::sign_in::SignIns;
 use crate::config::security::SecurityConfig;
 use crate::failure::Failure;
@@ -68,6 +75,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The access control of one node.
 pub struct Access {
     node: Node,
+    ports: Ports,
+    /// The files by which the own port tells its callers apart.
     tls: Option<Tls>,
     allow_plain: bool,
     listens_beyond_loopback: bool,
@@ -80,16 +89,12 @@ pub struct Access {
 }
 
 impl Access {
-    pub fn new(
-        node: &Node,
-        tls: Option<Tls>,
-        audit: Audit,
-        config: &SecurityConfig,
-        beyond_loopback: bool,
-    ) -> Arc<Self> {
+    pub fn new(node: &Node, ports: Ports, audit: Audit, config: &SecurityConfig, beyond_loopback: bool) -> Arc<Self> {
+        let tls = ports.identifying_tls().cloned();
         Arc::new(Access {
             node: node.clone(),
             allow_plain: tls.is_none() || config.allow_plain,
+            ports,
             tls,
             listens_beyond_loopback: beyond_loopback,
             has_been_ready: AtomicBool::new(false),
@@ -102,13 +107,14 @@ impl Access {
 
     /// A node without TLS and without an audit log.
     pub fn plain(node: &Node) -> Arc<Self> {
-        Access::new(node, None, Audit::default(), &SecurityConfig::default(), false)
+        Access::new(node, Ports::default(), Audit::default(), &SecurityConfig::default(), false)
     }
 
-    pub fn tls(&self) -> Option<&Tls> {
-        self.tls.as_ref()
+    pub fn ports(&self) -> &Ports {
+        &self.ports
     }
 
+    /// Whether the own port serves callers that it does not know.
     pub fn allows_plain(&self) -> bool {
         self.allow_plain
     }
@@ -124,7 +130,7 @@ impl Access {
 
     /// Whether calls need neither a check nor a record.
     fn is_inactive(&self) -> bool {
-        self.tls.is_none() && !self.audit.is_on()
+        !self.ports.has_tls() && !self.audit.is_on()
     }
 
     /// Records that this node has caught up with its cluster, and so knows whether access control is on.
@@ -170,9 +176,9 @@ impl Access {
 
     /// This node's part of the cluster status.
     pub fn status(&self) -> Security {
-        let material = self.tls.as_ref().map(Tls::current);
-        let first = material.as_ref().and_then(|material| material.first_to_expire());
-        let tls = match (&self.tls, self.allow_plain) {
+        let materials: Vec<_> = self.ports.all_tls().map(Tls::current).collect();
+        let first = materials.iter().filter_map(|material| material.first_to_expire()).min_by_key(|one| one.expires);
+        let tls = match (self.ports.own.tls(), self.allow_plain) {
             (None, _) => security::Tls::Off,
             (Some(_), true) => security::Tls::Optional,
             (Some(_), false) => security::Tls::Required,

@@ -57,11 +57,26 @@ pub type Verdict = Result<(), String>;
 pub struct Rights {
     areas: Vec<Arc<[Area]>>,
     privileges: Vec<Privilege>,
+    /// No grant reaches the trees of etcd's API.
+    excludes_etcd: bool,
 }
 
 impl Rights {
     pub fn new(areas: Vec<Arc<[Area]>>, privileges: Vec<Privilege>) -> Rights {
-        Rights { areas, privileges }
+        Rights { areas, privileges, excludes_etcd: false }
+    }
+
+    /// Every right on data, except on the trees of etcd's API.
+    pub fn all_but_etcd() -> Rights {
+        let all = Grant { read: true, write: true, tree_is_prefix: true, ..Grant::default() };
+        let all = Area::of(&all).expect("it has no range");
+        Rights { areas: vec![Arc::new([all])], privileges: Vec::new(), excludes_etcd: true }
+    }
+
+    /// The areas of a tree in which an action is allowed.
+    fn areas_of(&self, action: Action, tree: &str) -> impl Iterator<Item = &Area> {
+        let is_excluded = self.excludes_etcd && tree.starts_with(calamus_etcd::KEYS);
+        self.areas(action).filter(move |area| !is_excluded && area.has_tree(tree))
     }
 
     fn areas(&self, action: Action) -> impl Iterator<Item = &Area> {
@@ -99,7 +114,7 @@ impl Rights {
     }
 
     pub fn key(&self, action: Action, tree: &str, key: &[u8]) -> Verdict {
-        if self.areas(action).any(|area| area.has_tree(tree) && area.keys.contains(key)) {
+        if self.areas_of(action, tree).any(|area| area.keys.contains(key)) {
             return Ok(());
         }
         Err(format!("{} the key {} of the tree {}", action.word(), quote(key), quote(tree.as_bytes())))
@@ -109,7 +124,7 @@ impl Rights {
     pub fn range(&self, action: Action, tree: &str, range: Option<&Range>) -> Verdict {
         let wanted = KeyRange::from_message(range).unwrap_or_else(|_| KeyRange::all());
         let mut next = wanted.start();
-        while let Some(area) = self.areas(action).find(|area| area.has_tree(tree) && area.keys.contains(next)) {
+        while let Some(area) = self.areas_of(action, tree).find(|area| area.keys.contains(next)) {
             match area.keys.end() {
                 Some(end) if wanted.end().is_none_or(|wanted| end < wanted) => next = end,
                 _ => return Ok(()),

@@ -4,7 +4,7 @@ use calamus_etcd::Retention;
 use clap::builder::FalseyValueParser;
 use clap::{Args, value_parser};
 
-use super::Endpoint;
+use super::urls::Urls;
 
 const DEFAULT_PROGRESS_MS: u32 = 5000;
 /// A change holds two values, and must fit one value of the engine.
@@ -18,13 +18,14 @@ pub(crate) struct EtcdConfig {
     /// Serve etcd's v3 API, by gRPC and JSON, on the node's own port. See docs/operations/etcd.md.
     #[arg(long, env = "CALAMUS_ETCD", value_parser = FalseyValueParser::new())]
     pub etcd: bool,
-    /// As --etcd, and also at this address, which serves nothing else of Calamus' API.
+    /// As --etcd, and also at these addresses, which serve nothing else of Calamus' API. They are separated by commas,
+    /// and each may begin with http:// or https://.
     #[arg(long, env = "CALAMUS_ETCD_LISTEN", value_name = "HOST:PORT")]
-    pub etcd_listen: Option<Endpoint>,
-    /// The address that the member list gives to etcd's clients. Default: the advertised host, with the port of
-    /// --etcd-listen if there is one.
+    pub etcd_listen: Option<Urls>,
+    /// The addresses that the member list gives to etcd's clients, written as for --etcd-listen. Default: those of
+    /// --etcd-listen if there are any, or else the advertised address.
     #[arg(long, env = "CALAMUS_ETCD_ADVERTISE", value_name = "HOST:PORT")]
-    pub etcd_advertise: Option<Endpoint>,
+    pub etcd_advertise: Option<Urls>,
     /// As --etcd, and also the part of the v2 API that Patroni's driver `etcd` needs.
     #[arg(long, env = "CALAMUS_ETCD_V2", value_parser = FalseyValueParser::new())]
     pub etcd_v2: bool,

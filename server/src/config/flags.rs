@@ -73,6 +73,7 @@ fn values_of(command: &Command, long: &str, value: &Value) -> Result<Vec<String>
     let values = match (arg.get_action(), value) {
         (ArgAction::SetTrue, Value::Boolean(is_set)) => return Ok(vec![is_set.to_string()]),
         (ArgAction::SetTrue, _) => return Err("it takes true or false, without quotes".to_owned()),
+        (_, Value::Boolean(is_set)) if arg.is_require_equals_set() => Some(vec![is_set.to_string()]),
         (ArgAction::Append, Value::Array(list)) => list.iter().map(scalar).collect(),
         (_, value) => scalar(value).map(|text| vec![text]),
     };
@@ -183,6 +184,7 @@ mod tests {
                 (_, Some("NAME=HOST:PORT")) => "n=a:1",
                 (_, Some("NAME" | "WHAT")) => "leader",
                 (_, Some("ROLE")) => "voter",
+                (_, Some("PROTECTIONS")) => "tls",
                 (_, Some("LIMIT")) => "1h",
                 _ => "/path",
             };

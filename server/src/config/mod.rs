@@ -5,10 +5,12 @@
 
 mod endpoint;
 pub(crate) mod etcd;
+pub(crate) mod etcd_tls;
 pub mod faults;
 pub mod file;
 pub(crate) mod flags;
 pub(crate) mod security;
+pub(crate) mod urls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -211,9 +213,10 @@ pub(crate) struct MonitoringConfig {
     /// Log reads and writes that take this long, in milliseconds; 0 for none. At most one line a second for each kind.
     #[arg(long, env = "CALAMUS_SLOW_MS", default_value_t = DEFAULT_SLOW_MS, value_name = "MS")]
     pub slow_ms: u32,
-    /// Also serve /metrics, /livez and /readyz at this address, without TLS and to any caller.
+    /// Also serve /metrics, /livez and /readyz at these addresses, separated by commas: without TLS and to any caller,
+    /// or after https:// with the certificates of --cert-file.
     #[arg(long, env = "CALAMUS_METRICS_LISTEN", value_name = "HOST:PORT")]
-    pub metrics_listen: Option<Endpoint>,
+    pub metrics_listen: Option<urls::Urls>,
     /// Do not time calls and frames, and do not serve /metrics.
     #[arg(long, env = "CALAMUS_NO_METRICS", value_parser = FalseyValueParser::new())]
     pub no_metrics: bool,

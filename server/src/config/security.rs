@@ -6,6 +6,8 @@ use calamus_tls::Files;
 use clap::builder::FalseyValueParser;
 use clap::{Args, Command, FromArgMatches, value_parser};
 
+use super::etcd_tls::{ClientPortFlags, PeerFlags, ProtocolFlags};
+use crate::access::protections;
 use crate::failure::{Exit, Failure};
 
 /// The certificate files of a node or a client.
@@ -71,6 +73,15 @@ pub struct SecurityConfig {
     /// Rotate the audit file at this size, in MiB. Nine older files are kept, as FILE.1 to FILE.9.
     #[arg(long, env = "CALAMUS_AUDIT_MIB", help_heading = "Security", default_value_t = 64, value_parser = value_parser!(u32).range(1..), value_name = "MIB")]
     pub audit_mib: u32,
+    /// Start without these protections, which the node had when it last ran. Needed once; the refusal names them.
+    #[arg(long, env = "CALAMUS_DROP_PROTECTION", help_heading = "Security", value_delimiter = ',', value_parser = protections::parse_name, value_name = "PROTECTIONS")]
+    pub drop_protection: Vec<String>,
+    #[command(flatten)]
+    pub clients: ClientPortFlags,
+    #[command(flatten)]
+    pub peers: PeerFlags,
+    #[command(flatten)]
+    pub protocols: ProtocolFlags,
     #[command(flatten)]
     pub limits: ClientLimits,
 }

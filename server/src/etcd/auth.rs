@@ -146,7 +146,7 @@ impl Auth for EtcdAuth {
         let (visit, AuthenticateRequest { name, password }) = split(request);
         let (access, policy) = (&self.users.access, newest_policy(&self.users).await?);
         if !policy.guards_etcd()
-            && (access.allows_plain() || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))
+            && (visit.caller.is_trusted_by_port() || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))
         {
             return Err(Refusal::AUTH_NOT_ENABLED.into());
         }

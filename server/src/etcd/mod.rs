@@ -1,16 +1,17 @@
 //! Hosts etcd's API: starts `calamus_etcd` by the flags, and gives it this node's users and membership.
 //!
 //! ```text
-//! mod        the layer, the services, the port of --etcd-listen, HTTP
+//! mod        the layer, the services, HTTP
+//! listeners  the sockets of --etcd-listen, and their URLs
 //! auth       the service `Auth`
 //! accounts   etcd's users, roles and permissions as those of Calamus
 //! ```
 
 mod accounts;
 mod auth;
+pub mod listeners;
 
 use std::convert::Infallible;
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -31,7 +32,6 @@ use tower::ServiceExt;
 use crate::access::caller::Proof;
 use crate::access::{Caller, change, policy};
 use crate::config::ServeConfig;
-use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::seeding::SeedPreference;
 use crate::services::admission::{Admission, origin_of};
@@ -51,23 +51,13 @@ pub fn layers(config: &ServeConfig) -> Layers {
     Layers::default().with(EtcdLayer::new(config.etcd.etcd_retention, (policy::TREE, policy::KEY)))
 }
 
-/// Binds the address of `--etcd-listen`.
-pub fn listen(config: &ServeConfig) -> Result<Option<TcpListener>, Failure> {
-    let Some(address) = &config.etcd.etcd_listen else { return Ok(None) };
-    let listener = TcpListener::bind(address.as_str()).map_err(|error| {
-        let next = "give --etcd-listen a free port on an address of this machine";
-        Failure::new(format!("cannot listen on {address} for etcd's clients"), error, next)
-    })?;
-    Ok(Some(listener))
-}
-
 /// Adds etcd's services if the flags ask for them, and tells the monitor.
 pub fn add_services(
     routes: Routes,
     monitor: &Monitor,
     wishes: SeedPreference,
     config: &ServeConfig,
-    socket: Option<&TcpListener>,
+    sockets: &[listeners::Listener],
 ) -> Routes {
     let (Monitor { node, access, targets, .. }, flags) = (monitor, &config.etcd);
     if !flags.is_on() {
@@ -78,17 +68,17 @@ pub fn add_services(
     options.max_txn_ops = flags.etcd_txn_ops as usize;
     options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
     options.election_timeout = config.election_timeout().start;
-    options.scheme = if access.allows_plain() { "http" } else { "https" };
+    options.scheme = access.ports().own_scheme().as_str();
     options.scratch.clone_from(&config.dir);
-    let bound = socket.and_then(|socket| socket.local_addr().ok());
-    let on_own_host = bound.map(|bound| match node.engine().identity().advertise.rsplit_once(':') {
-        Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
-        _ => bound.to_string(),
-    });
-    let address = flags.etcd_advertise.as_ref().map(ToString::to_string).or(on_own_host);
-    options.url = address.map(|address| format!("{}://{address}", options.scheme));
-    tracing::info!(also_at = bound.map(tracing::field::display), "serving etcd's API");
-    if access.allows_plain() && bound.is_some_and(|bound| !bound.ip().to_canonical().is_loopback()) {
+    let own_address = node.engine().identity().advertise;
+    let urls = listeners::advertised(config, sockets, &own_address, access.ports().own_scheme());
+    options.url = (!urls.is_empty()).then(|| urls.join(","));
+    let bound: Vec<String> = sockets.iter().map(|socket| socket.bound.to_string()).collect();
+    tracing::info!(
+        also_at = (!bound.is_empty()).then(|| tracing::field::display(bound.join(","))),
+        "serving etcd's API"
+    );
+    if sockets.iter().any(|socket| socket.port.allows_plain && !socket.is_loopback()) {
         tracing::warn!("etcd's port is beyond loopback and takes connections without TLS; see docs/operations/etcd.md");
     }
 

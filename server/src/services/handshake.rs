@@ -1,7 +1,7 @@
 //! From an accepted socket to a connection that HTTP can serve: the limit of its address, TLS, and the time for both.
 //!
 //! The first byte tells TLS from plain HTTP. A node that requires TLS serves plain connections too, but only to
-//! answer health checks and to say why it refuses everything else.
+//! say why it refuses them and, with `--certs`, to answer health checks.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
@@ -10,21 +10,25 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use calamus_tls::rustls::pki_types::CertificateDer;
-use calamus_tls::{Certificate, Material, Transport};
+use calamus_tls::{Certificate, Tls, Transport};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
+use tokio::time::timeout_at;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
 use super::authority::Mender;
 use super::connections::{Connection, Connections, Socket};
+use super::failed_handshakes;
 use super::limits::{Limits, Place, Usage};
-use crate::access::caller::{Proof, Who, client_address};
+use crate::access::caller::client_address;
+use crate::access::ports::Door;
+use crate::access::proof::{Chain, Proof};
 use crate::access::{Access, Event};
 
 /// The first byte of a TLS connection.
@@ -46,14 +50,15 @@ pub struct Origin {
 
 pub struct Handshakes {
     access: Arc<Access>,
+    door: Arc<Door>,
     limits: Arc<Limits>,
     /// When each user's expiring certificate was last reported.
     warned: Mutex<HashMap<String, Instant>>,
 }
 
 impl Handshakes {
-    pub fn new(access: Arc<Access>, limits: Arc<Limits>) -> Arc<Handshakes> {
-        Arc::new(Handshakes { access, limits, warned: Mutex::default() })
+    pub fn new(access: Arc<Access>, door: Arc<Door>, limits: Arc<Limits>) -> Arc<Handshakes> {
+        Arc::new(Handshakes { access, door, limits, warned: Mutex::default() })
     }
 
     /// Runs the handshakes of all sockets concurrently, and yields the connections that complete theirs in time.
@@ -69,13 +74,13 @@ impl Handshakes {
                     tokio::select! {
                         biased;
                         Some(done) = running.join_next() => {
-                            if let Ok(Ok(Ok(greeted))) = done {
+                            if let Ok(Ok(greeted)) = done {
                                 return Some((Ok(greeted), (this, sockets, running)));
                             }
                         }
                         socket = sockets.next() => {
                             if let Ok(socket) = socket? {
-                                running.spawn(tokio::time::timeout(limit, this.clone().greet(socket)));
+                                running.spawn(this.clone().greet(socket, tokio::time::Instant::now() + limit));
                             }
                         }
                     }
@@ -84,59 +89,65 @@ impl Handshakes {
         )
     }
 
-    async fn greet(self: Arc<Self>, socket: Socket) -> io::Result<Greeted> {
+    async fn greet(self: Arc<Self>, socket: Socket, deadline: tokio::time::Instant) -> io::Result<Greeted> {
         let (address, connection) = (socket.tcp().peer_addr()?, socket.connect_info());
+        let ends = (address, socket.tcp().local_addr()?);
         let place = self.limits.connect(client_address(address)).ok_or(io::ErrorKind::ConnectionRefused)?;
         if place.is_surplus {
             cut_soon(&connection, |connection| !connection.is_peer.load(Ordering::Relaxed));
         }
-        let (mut transport, chain) = self.secure(socket).await?;
-        let mut greeting = Vec::with_capacity(GREETING.len());
-        // Anything else is HTTP/1.1, or gets the error of that server.
-        while greeting.len() < GREETING.len() && GREETING.starts_with(&greeting) {
-            if transport.read_buf(&mut greeting).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
+        let (mut transport, chain) = self.secure(socket, ends, deadline).await?;
+        let proof = timeout_at(deadline, Proof::at(&self.door, chain, address.ip())).await.inspect_err(|_| {
+            failed_handshakes::report(
+                ends.0,
+                ends.1,
+                "the host names of the caller's certificate do not resolve in time",
+            );
+        })?;
+        if let Some(why) = proof.refusal() {
+            failed_handshakes::report(ends.0, ends.1, why);
         }
-        let proof = chain.map_or(Proof::Plain, |chain| self.check(chain, address));
+        let greeting = timeout_at(deadline, read_greeting(&mut transport)).await??;
+        if !proof.has_tls() && greeting.first() == Some(&TLS_HANDSHAKE) {
+            failed_handshakes::report(ends.0, ends.1, "the caller speaks TLS, and this port has no certificate");
+        }
+        if matches!(proof, Proof::Barred(_)) {
+            cut_soon(&connection, |_| true);
+        }
+        self.record(&proof, address);
         let _ =
             connection.origin.set(Origin { address, proof, usage: place.usage.clone(), is_surplus: place.is_surplus });
-        if let Some(tls) = self.access.tls() {
-            // The files may have changed on another thread since the check.
-            cut_if_distrusted(&connection, &tls.current());
-        }
+        // The files may have changed on another thread since the check.
+        cut_if_distrusted(&connection);
         Ok(Greeted { transport, mender: Mender::default(), greeting, connection, _place: place })
     }
 
     /// Returns the connection and, if it has TLS, the certificates that the client has presented.
-    async fn secure(&self, socket: Socket) -> io::Result<(Box<dyn Transport>, Option<Vec<CertificateDer<'static>>>)> {
-        let Some(tls) = self.access.tls() else { return Ok((Box::new(socket), None)) };
+    async fn secure(
+        &self,
+        socket: Socket,
+        ends: (SocketAddr, SocketAddr),
+        deadline: tokio::time::Instant,
+    ) -> io::Result<(Box<dyn Transport>, Option<Chain>)> {
+        let Some(tls) = self.door.tls() else { return Ok((Box::new(socket), None)) };
         let mut socket = calamus_tls::buffered(socket);
-        if socket.fill_buf().await?.first() != Some(&TLS_HANDSHAKE) {
-            return Ok((Box::new(socket), None));
+        match timeout_at(deadline, socket.fill_buf()).await??.first() {
+            // A probe that only connects has begun no handshake.
+            None => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Some(&TLS_HANDSHAKE) => {}
+            Some(_) => return Ok((Box::new(socket), None)),
         }
-        let config = tls.current().server_config().expect("a node has a certificate");
-        let stream = TlsAcceptor::from(config).accept(socket).await?;
+        let stream = accept_tls(tls, socket, Http::OneAndTwo, ends, deadline).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         Ok((Box::new(stream), Some(chain)))
     }
 
-    fn check(&self, chain: Vec<CertificateDer<'static>>, from: SocketAddr) -> Proof {
-        let (at, Some(tls), false) = (SystemTime::now(), self.access.tls(), chain.is_empty()) else {
-            return Proof::NoCertificate;
-        };
-        let certificate = match tls.current().check_client(&chain, at) {
-            Ok(certificate) => certificate,
-            Err(why) => return Proof::BadCertificate(why),
-        };
-        let who = Who::from(&certificate.holder);
-        if let Who::Certificate(name) = &who {
-            let event =
-                Event { who: name, by: "certificate", from, call: "connect", what: "", outcome: "ok", reason: "" };
-            self.access.audit().record(event);
-            self.warn_of_expiry(name, &certificate);
-        }
-        Proof::Certificate { who, chain, at }
+    /// Records that a user has connected with a certificate.
+    fn record(&self, proof: &Proof, from: SocketAddr) {
+        let Some((who, checked)) = proof.user().zip(proof.checked()) else { return };
+        let event = Event { who, by: "certificate", from, call: "connect", what: "", outcome: "ok", reason: "" };
+        self.access.audit().record(event);
+        self.warn_of_expiry(who, &checked.certificate);
     }
 
     fn warn_of_expiry(&self, name: &str, certificate: &Certificate) {
@@ -153,14 +164,52 @@ impl Handshakes {
     }
 }
 
-/// Ends the connections whose authority is no longer trusted. Renewal and expiry end none.
-pub fn cut_distrusted(connections: &Connections, material: Arc<Material>) {
-    connections.all().iter().for_each(|connection| cut_if_distrusted(connection, &material));
+/// The versions of HTTP that a port speaks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Http {
+    One,
+    OneAndTwo,
 }
 
-fn cut_if_distrusted(connection: &Connection, material: &Material) {
-    if let Some(Origin { address, proof: Proof::Certificate { chain, at, .. }, .. }) = connection.origin.get()
-        && let Err(why) = material.check_client(chain, *at)
+/// Runs the server's side of a TLS handshake, and logs why if it fails. The pair is the caller's address and this port's.
+pub async fn accept_tls<S: Transport>(
+    tls: &Tls,
+    socket: S,
+    http: Http,
+    (from, at): (SocketAddr, SocketAddr),
+    deadline: tokio::time::Instant,
+) -> io::Result<TlsStream<S>> {
+    let mut config = tls.current().server_config().expect("a port with TLS has a certificate");
+    if http == Http::One {
+        Arc::make_mut(&mut config).alpn_protocols = vec![b"http/1.1".to_vec()];
+    }
+    let accepted = timeout_at(deadline, TlsAcceptor::from(config).accept(socket)).await;
+    let accepted =
+        accepted.inspect_err(|_| failed_handshakes::report(from, at, "the caller has not finished in time"))?;
+    accepted.inspect_err(|error| failed_handshakes::report(from, at, &failed_handshakes::explain(error)))
+}
+
+/// Reads the greeting of HTTP/2, or enough to see that there is none.
+async fn read_greeting(transport: &mut Box<dyn Transport>) -> io::Result<Vec<u8>> {
+    let mut greeting = Vec::with_capacity(GREETING.len());
+    // Anything else is HTTP/1.1, or gets the error of that server.
+    while greeting.len() < GREETING.len() && GREETING.starts_with(&greeting) {
+        if transport.read_buf(&mut greeting).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(greeting)
+}
+
+/// Ends the connections whose certificate is revoked, or whose authority is no longer trusted. Renewal and expiry end none.
+pub fn cut_distrusted(connections: &Connections) {
+    connections.all().iter().for_each(|connection| cut_if_distrusted(connection));
+}
+
+fn cut_if_distrusted(connection: &Connection) {
+    if let Some(Origin { address, proof, .. }) = connection.origin.get()
+        && let Some(checked) = proof.checked()
+        && let Err(why) = checked.check_again()
     {
         tracing::info!(%address, why, "ending a connection");
         connection.cut();

@@ -30,6 +30,7 @@ mod backup;
 pub(crate) mod bodies;
 pub(crate) mod cluster;
 pub(crate) mod connections;
+mod failed_handshakes;
 mod get;
 pub(crate) mod handshake;
 mod health;

@@ -1,4 +1,4 @@
-//! The address of `--metrics-listen`: probes and metrics over plain HTTP/1.1, and nothing else.
+//! The addresses of `--metrics-listen`: probes and metrics over HTTP/1.1, and nothing else.
 //!
 //! It answers before the directory is open, so a supervisor can tell a long recovery from a dead process.
 
@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use calamus_tls::{Tls, Transport};
 use http_body_util::Full;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -18,6 +19,7 @@ use super::pages;
 use crate::config::Endpoint;
 use crate::failure::Failure;
 use crate::monitor::Monitor;
+use crate::services::handshake::{Http, accept_tls};
 
 /// These come out of the descriptors that the node reserves for itself. Further connections wait in the backlog.
 const CONNECTIONS: usize = 32;
@@ -25,34 +27,45 @@ const CONNECTIONS: usize = 32;
 const LIFETIME: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Starts to serve at `address`. The caller sets the returned monitor as soon as the node runs.
-pub async fn start(address: Option<&Endpoint>) -> Result<Arc<OnceLock<Arc<Monitor>>>, Failure> {
+/// Starts to serve at `addresses`. The caller sets the returned monitor as soon as the node runs.
+pub async fn start(addresses: &[(Endpoint, Option<Tls>)]) -> Result<Arc<OnceLock<Arc<Monitor>>>, Failure> {
     let monitor = Arc::<OnceLock<_>>::default();
-    let Some(address) = address else { return Ok(monitor) };
-    let unusable = |error| {
-        let next = "give --metrics-listen a free port on an address of this machine";
-        Failure::new(format!("cannot listen on {address} for metrics"), error, next)
-    };
-    let listener = TcpListener::bind(address.as_str()).await.map_err(unusable)?;
-    tracing::info!(address = %listener.local_addr().map_err(unusable)?, "serving metrics and probes");
-    tokio::spawn(accept(listener, monitor.clone()));
+    for (address, tls) in addresses {
+        let unusable = |error| {
+            let next = "give --metrics-listen a free port on an address of this machine";
+            Failure::new(format!("cannot listen on {address} for metrics"), error, next)
+        };
+        let listener = TcpListener::bind(address.as_str()).await.map_err(unusable)?;
+        tracing::info!(address = %listener.local_addr().map_err(unusable)?, "serving metrics and probes");
+        tokio::spawn(accept(listener, tls.clone(), monitor.clone()));
+    }
     Ok(monitor)
 }
 
-async fn accept(listener: TcpListener, monitor: Arc<OnceLock<Arc<Monitor>>>) {
+async fn accept(listener: TcpListener, tls: Option<Tls>, monitor: Arc<OnceLock<Arc<Monitor>>>) {
     let mut connections = JoinSet::new();
     loop {
         if connections.len() >= CONNECTIONS {
             connections.join_next().await;
         }
         match listener.accept().await {
-            Ok((socket, _)) => drop(connections.spawn(tokio::time::timeout(LIFETIME, serve(socket, monitor.clone())))),
+            Ok((socket, _)) => {
+                drop(connections.spawn(tokio::time::timeout(LIFETIME, serve(socket, tls.clone(), monitor.clone()))))
+            }
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
-async fn serve(socket: TcpStream, monitor: Arc<OnceLock<Arc<Monitor>>>) {
+async fn secure(socket: TcpStream, tls: Option<Tls>) -> std::io::Result<Box<dyn Transport>> {
+    let Some(tls) = tls else { return Ok(Box::new(socket)) };
+    let ends = (socket.peer_addr()?, socket.local_addr()?);
+    let deadline = tokio::time::Instant::now() + LIFETIME / 2;
+    Ok(Box::new(accept_tls(&tls, socket, Http::One, ends, deadline).await?))
+}
+
+async fn serve(socket: TcpStream, tls: Option<Tls>, monitor: Arc<OnceLock<Arc<Monitor>>>) {
+    let Ok(socket) = secure(socket, tls).await else { return };
     let monitor = &monitor;
     let answer = |request: Request<body::Incoming>| async move {
         Ok::<_, Infallible>(pages::for_machines(monitor.get(), &request.map(drop)).await.map(Full::new))

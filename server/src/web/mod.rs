@@ -71,8 +71,9 @@ where
         if !is_web && content_type.starts_with(b"application/grpc") && request.version() == Version::HTTP_2 {
             return Either::Left(self.grpc.call(request));
         }
-        let answer = if let Some(etcd) =
-            self.etcd.as_ref().filter(|_| calamus_etcd::http::Http::serves(request.uri().path()))
+        let answer = if let Proof::Barred(refusal) = &origin_of(&request).1.proof {
+            std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, &refusal.message).map(full))).boxed()
+        } else if let Some(etcd) = self.etcd.as_ref().filter(|_| calamus_etcd::http::Http::serves(request.uri().path()))
         {
             etcd.answer(request).map(Ok).boxed()
         } else if !is_web {
@@ -94,7 +95,7 @@ fn full(content: Bytes) -> Body {
 
 impl<S> Front<S> {
     fn is_called_by_own_name(&self, request: &Request<Body>) -> bool {
-        if !matches!(origin_of(request).1.proof, Proof::Plain) {
+        if origin_of(request).1.proof.has_tls() {
             return true;
         }
         let host_of = |address: &[u8]| Some(Authority::try_from(address).ok()?.host().to_ascii_lowercase());

@@ -1,0 +1,230 @@
+//! What a connection has proved at its port. `ports.rs` argues the rules.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use calamus_replication::error::{TxnError, reason};
+use calamus_tls::Tls;
+use calamus_tls::rustls::pki_types::CertificateDer;
+
+use super::caller::Who;
+use super::ports::{ClientDoor, Door, PeerDoor};
+
+/// The certificates that a client has presented, its own first.
+pub type Chain = Vec<CertificateDer<'static>>;
+
+/// What a connection has proved in its handshake.
+pub enum Proof {
+    /// It has no TLS.
+    Plain,
+    /// It has TLS, at a port that trusts every caller.
+    Encrypted,
+    NoCertificate,
+    Certificate {
+        who: Who,
+        checked: Checked,
+    },
+    /// Why its certificate is not accepted.
+    BadCertificate(String),
+    /// etcd's rules for clients have let it in. Without a user it is a guest.
+    Client {
+        user: Option<Arc<str>>,
+        checked: Option<Checked>,
+        has_tls: bool,
+    },
+    /// etcd's rules keep it out. It is only told why.
+    Barred(TxnError),
+}
+
+/// A chain that some files trusted at some time.
+pub struct Checked {
+    pub certificate: calamus_tls::Certificate,
+    chain: Chain,
+    at: SystemTime,
+    by: Vec<Tls>,
+}
+
+impl Checked {
+    fn new(tls: &Tls, chain: Chain) -> Result<Checked, String> {
+        let at = SystemTime::now();
+        let certificate = tls.current().check_client(&chain, at)?;
+        Ok(Checked { certificate, chain, at, by: vec![tls.clone()] })
+    }
+
+    /// Fails if the files have changed, and would not have trusted the chain. Its expiry since then does not count.
+    pub fn check_again(&self) -> Result<(), String> {
+        self.by.iter().try_for_each(|tls| tls.current().check_client(&self.chain, self.at).map(drop))
+    }
+}
+
+impl Proof {
+    /// Judges a new connection. `chain` is `None` without TLS.
+    pub async fn at(door: &Door, chain: Option<Chain>, from: IpAddr) -> Proof {
+        match (door, chain) {
+            (Door::Clients(door), chain) => at_client_port(door, chain),
+            (Door::Encrypted { allows_plain: false, .. } | Door::Peers(PeerDoor { allows_plain: false, .. }), None) => {
+                barred(reason::TLS_REQUIRED, "this node requires TLS: pass --tls-ca, --tls-cert and --tls-key")
+            }
+            (_, None) | (Door::Open, _) => Proof::Plain,
+            (Door::Encrypted { .. }, Some(_)) => Proof::Encrypted,
+            (Door::Marked(_), Some(chain)) if chain.is_empty() => Proof::NoCertificate,
+            (Door::Marked(tls), Some(chain)) => match Checked::new(tls, chain) {
+                Ok(checked) => Proof::Certificate { who: Who::from(&checked.certificate.holder), checked },
+                Err(why) => Proof::BadCertificate(why),
+            },
+            (Door::Peers(door), Some(chain)) => at_peer_port(door, chain, from).await,
+        }
+    }
+
+    pub fn has_tls(&self) -> bool {
+        !matches!(self, Proof::Plain | Proof::Client { has_tls: false, .. })
+    }
+
+    /// Its trusted certificate, if it has one.
+    pub fn checked(&self) -> Option<&Checked> {
+        match self {
+            Proof::Certificate { checked, .. } => Some(checked),
+            Proof::Client { checked, .. } => checked.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// The user that its certificate names.
+    pub fn user(&self) -> Option<&str> {
+        match self {
+            Proof::Certificate { who: Who::Certificate(name), .. } | Proof::Client { user: Some(name), .. } => {
+                Some(name)
+            }
+            _ => None,
+        }
+    }
+
+    /// Why the port does not accept it.
+    pub fn refusal(&self) -> Option<&str> {
+        match self {
+            Proof::BadCertificate(why) => Some(why),
+            Proof::Barred(error) => Some(&error.message),
+            _ => None,
+        }
+    }
+}
+
+fn barred(reason: &'static str, why: impl Into<String>) -> Proof {
+    Proof::Barred(TxnError::invalid(reason, why.into()))
+}
+
+fn at_client_port(door: &ClientDoor, chain: Option<Chain>) -> Proof {
+    match door.tls.as_ref().zip(chain) {
+        None if door.allows_plain => Proof::Client { user: None, checked: None, has_tls: false },
+        None => barred(reason::TLS_REQUIRED, "this node requires TLS: use https://"),
+        // If the port requires a certificate, the handshake has failed without one.
+        Some((_, chain)) if chain.is_empty() => Proof::Client { user: None, checked: None, has_tls: true },
+        Some((tls, chain)) => match Checked::new(tls, chain) {
+            Ok(checked) => as_client(door, checked),
+            Err(why) => barred(reason::BAD_CERTIFICATE, why),
+        },
+    }
+}
+
+fn as_client(door: &ClientDoor, checked: Checked) -> Proof {
+    let user = door.names_users.then(|| checked.certificate.holder.name().into());
+    Proof::Client { user, checked: Some(checked), has_tls: true }
+}
+
+async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
+    const NEXT: &str = "this port takes certificates of --peer-trusted-ca-file, such as that of --peer-cert-file";
+    if chain.is_empty() && door.allows_plain {
+        return Proof::NoCertificate;
+    }
+    if chain.is_empty() {
+        return barred(reason::NOT_SIGNED_IN, format!("the caller has presented no certificate; {NEXT}"));
+    }
+    let mut checked = match Checked::new(&door.tls, chain) {
+        Ok(checked) => checked,
+        Err(why) => return barred(reason::BAD_CERTIFICATE, format!("{why}; {NEXT}")),
+    };
+    let certificate = &checked.certificate;
+    if door.checks_address && !may_come_from(&certificate.hosts, from).await {
+        let why = format!(
+            "the certificate of {} is valid for {}, and the connection comes from {from}; add that address to it, or \
+             start the node with --peer-skip-client-san-verification",
+            certificate.holder,
+            certificate.host_list()
+        );
+        return barred(reason::BAD_CERTIFICATE, why);
+    }
+    if let Some(clients) = &door.clients
+        && let Some(client_tls) = &clients.tls
+        && !door.tls.current().trusts_as_server(&checked.chain, checked.at)
+        && client_tls.current().knows_client(&checked.chain, checked.at)
+    {
+        // The revocation list and the allowed hosts of the clients' port hold for it here too.
+        checked.by.push(client_tls.clone());
+        return match checked.check_again() {
+            Ok(()) => as_client(clients, checked),
+            Err(why) => barred(reason::BAD_CERTIFICATE, why),
+        };
+    }
+    Proof::Certificate { who: Who::Node(None), checked }
+}
+
+/// Whether a certificate for these hosts names the address. One that names no host may come from anywhere.
+async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
+    let from = from.to_canonical();
+    let is_from = |address: IpAddr| address.to_canonical() == from;
+    if hosts.is_empty() || hosts.iter().any(|host| host.parse().is_ok_and(is_from)) {
+        return true;
+    }
+    let names: Vec<&String> = hosts.iter().filter(|host| host.parse::<IpAddr>().is_err()).collect();
+    if names.is_empty() {
+        return false;
+    }
+    // All lookups run at once, because a name that does not resolve may take seconds.
+    let mut lookups = tokio::task::JoinSet::new();
+    for name in names.iter().filter(|name| !name.starts_with('*')) {
+        let name = (*name).clone();
+        lookups.spawn(async move {
+            let found = tokio::net::lookup_host((name, 0)).await;
+            found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == from))
+        });
+    }
+    let names: Vec<String> = names.into_iter().cloned().collect();
+    lookups.spawn_blocking(move || {
+        dns_lookup::lookup_addr(&from).is_ok_and(|found| names.iter().any(|name| covers(name, &found)))
+    });
+    while let Some(matches) = lookups.join_next().await {
+        if matches.unwrap_or(false) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether a name in a certificate covers the result of a reverse lookup. As in etcd, `*.` stands for any labels.
+fn covers(name: &str, found: &str) -> bool {
+    let found = found.trim_end_matches('.');
+    match name.strip_prefix('*') {
+        Some(suffix) => suffix.starts_with('.') && found.ends_with(suffix),
+        None => name == found,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_covers_only_names_below_it() {
+        assert!(covers("*.etcd.svc", "etcd-0.etcd.svc.") && covers("db1", "db1"));
+        assert!(!covers("*.etcd.svc", "not-etcd.svc") && !covers("*", "db1") && !covers("db1", "db10"));
+    }
+
+    #[tokio::test]
+    async fn a_certificate_with_addresses_must_come_from_one() {
+        let hosts = ["127.0.0.2".to_owned(), "127.0.0.3".to_owned()];
+        assert!(may_come_from(&hosts, "::ffff:127.0.0.3".parse().unwrap()).await);
+        assert!(!may_come_from(&hosts, "127.0.0.1".parse().unwrap()).await);
+        assert!(may_come_from(&[], "127.0.0.1".parse().unwrap()).await);
+    }
+}
