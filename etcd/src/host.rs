@@ -82,11 +82,15 @@ impl Permit {
         self.0.as_ref().map(|visitor| visitor.check(&allows)).transpose()
     }
 
-    /// Unlike a check, this records no refusal.
     pub(crate) fn writes_everything(&self) -> bool {
+        self.is_allowed(|rights| rights.writes(&Span::ALL))
+    }
+
+    /// Unlike a check, this records no refusal.
+    pub(crate) fn is_allowed(&self, allows: impl Fn(&dyn Rights) -> bool) -> bool {
         let may = std::cell::Cell::new(true);
         let note = |rights: &dyn Rights| {
-            may.set(rights.writes(&Span::ALL));
+            may.set(allows(rights));
             true
         };
         self.check(note).is_ok() && may.get()

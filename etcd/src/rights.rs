@@ -2,9 +2,10 @@
 
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::v1::Privilege;
+use tonic::Status;
 
 use crate::front::Etcd;
-use crate::host::Rights;
+use crate::host::{Permit, Rights};
 use crate::layer::Command;
 use crate::span::Span;
 use crate::store::Budget;
@@ -19,6 +20,7 @@ impl Etcd {
             // It takes history from every user.
             Command::Compact(_) => rights.writes(&Span::ALL),
             Command::Revoke(revoke) => revoke.keys.is_some() || rights.writes(&Span::ALL),
+            // The services check the keys of the leases.
             Command::Grant(_) | Command::Renew(_) | Command::Describe(_) | Command::ListLeases(()) => true,
             Command::Alarm(_) => rights.has(Privilege::Membership),
             Command::Import(_) => rights.has(Privilege::Users) && rights.writes(&Span::ALL),
@@ -42,6 +44,42 @@ impl Etcd {
                     && operations.all(|operation| self.allows_operation(rights, operation))
             }
         }
+    }
+
+    /// As in etcd, a user may renew a lease only if it may write its keys. Otherwise it could keep a dead holder's lock.
+    pub(crate) async fn check_renewal(&self, permit: &Permit, id: i64) -> Result<(), Status> {
+        if permit.writes_everything() {
+            return Ok(());
+        }
+        self.check_leased_keys(permit, vec![id], |rights, key| rights.writes(key)).await
+    }
+
+    /// As in etcd, a user may list the leases only if it may read the keys of all.
+    pub(crate) async fn check_listing(&self, permit: &Permit, ids: Vec<i64>) -> Result<(), Status> {
+        if permit.is_allowed(|rights| rights.reads(&Span::ALL)) {
+            return Ok(());
+        }
+        self.check_leased_keys(permit, ids, |rights, key| rights.reads(key)).await
+    }
+
+    /// Holds the keys of one lease at a time.
+    async fn check_leased_keys(
+        &self,
+        permit: &Permit,
+        ids: Vec<i64>,
+        allows: fn(&dyn Rights, &Span) -> bool,
+    ) -> Result<(), Status> {
+        let permit = permit.clone();
+        let checked = self.read(self.snapshot(false).await?, move |view, _| {
+            for id in &ids {
+                let keys = view.leased_keys(*id, usize::MAX)?;
+                if let Err(refusal) = permit.check(|rights| keys.iter().all(|key| allows(rights, &Span::key(key)))) {
+                    return Ok(Err(refusal));
+                }
+            }
+            Ok(Ok(()))
+        });
+        checked.await?
     }
 
     /// As in etcd, a user may add to a lease only if it may write the keys there. Otherwise the lease's owner could no longer

@@ -45,6 +45,7 @@ type Kind = (StatusCode, u32, &'static str);
 const NOT_FOUND: Kind = (StatusCode::NOT_FOUND, 100, "Key not found");
 const COMPARE_FAILED: Kind = (StatusCode::PRECONDITION_FAILED, 101, "Compare failed");
 const EXISTS: Kind = (StatusCode::PRECONDITION_FAILED, 105, "Key already exists");
+const ROOT: Kind = (StatusCode::FORBIDDEN, 107, "Root is read only");
 const UNAUTHORIZED: Kind = (StatusCode::UNAUTHORIZED, 110, "The request requires user authentication");
 const INVALID: Kind = (StatusCode::BAD_REQUEST, 209, "Invalid field");
 /// The only one that clients try again.
@@ -307,6 +308,9 @@ impl Call {
     }
 
     async fn delete(&mut self) -> Result<Value, Failure> {
+        if self.key.is_empty() {
+            return Err(Failure(ROOT, "/".to_owned()));
+        }
         let delete = |span: Span| DeleteRangeRequest { range_end: span.range_end(), key: span.start, prev_kv: true };
         let operations = self.spans(self.is("recursive")).map(delete).map(Operation::RequestDeleteRange).collect();
         let (previous, has_compared) = self.write(operations).await?;

@@ -47,6 +47,7 @@ impl Lease for Etcd {
         let renew = move |LeaseKeepAliveRequest { id }| {
             let (etcd, permit) = (etcd.clone(), permit.clone());
             async move {
+                etcd.check_renewal(&permit, id).await?;
                 let reply = etcd.call(&permit, Command::Renew(id)).await?;
                 Ok(LeaseKeepAliveResponse {
                     header: etcd.header(reply.revision),
@@ -70,6 +71,7 @@ impl Lease for Etcd {
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
         let (permit, _) = self.open(request).await?;
         let reply = self.call(&permit, Command::ListLeases(())).await?;
+        self.check_listing(&permit, reply.leases.clone()).await?;
         let leases = reply.leases.into_iter().map(|id| LeaseStatus { id }).collect();
         Ok(Response::new(LeaseLeasesResponse { header: self.header(reply.revision), leases }))
     }

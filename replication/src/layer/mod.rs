@@ -183,8 +183,8 @@ impl From<LayerError> for TxnError {
 pub struct Layers(pub(crate) Vec<Box<Slot>>);
 
 /// The names of the system's own trees.
-const RESERVED: [&str; 9] =
-    ["sessions", "leases", "previous", "auth", "backup", "backup-care", "clock", "links", "timelines"];
+const RESERVED: [&str; 10] =
+    ["sessions", "leases", "previous", "auth", "backup", "backup-care", "clock", "links", "timelines", "withheld"];
 
 impl Layers {
     /// Adds a layer.

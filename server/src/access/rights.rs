@@ -7,6 +7,8 @@
 //! | add | both, because it returns the value |
 //! | create or drop a tree; keep its previous values | write on all its keys |
 //! | rename a tree | both on all keys of the old name, and write on all of the new one |
+//!
+//! The result of a write needs read on its keys. Without it, `services/withheld.rs` blanks the result.
 
 use std::sync::Arc;
 
@@ -97,7 +99,7 @@ impl Rights {
 
     /// Whether any grant concerns this tree.
     pub fn knows_tree(&self, tree: &str) -> bool {
-        self.areas(Action::Read).chain(self.areas(Action::Write)).any(|area| area.has_tree(tree))
+        self.areas_of(Action::Read, tree).chain(self.areas_of(Action::Write, tree)).next().is_some()
     }
 
     /// No tree has the empty name, so only a grant for all trees matches it.
@@ -172,9 +174,33 @@ impl Rights {
         }
     }
 
+    /// Whether the result of an operation tells only what the user may read. Any grant shows whether its tree exists.
+    pub fn sees_result(&self, operation: &Operation) -> bool {
+        let reads = |tree: &str, key: &[u8]| self.key(Action::Read, tree, key).is_ok();
+        match &operation.kind {
+            Some(Kind::Put(put)) => reads(&put.tree, &put.key),
+            Some(Kind::PutLeased(leased)) => leased.put.as_ref().is_none_or(|put| reads(&put.tree, &put.key)),
+            Some(Kind::Delete(delete)) => reads(&delete.tree, &delete.key),
+            Some(Kind::DeleteRange(delete)) => self.range(Action::Read, &delete.tree, delete.range.as_ref()).is_ok(),
+            Some(Kind::PutNext(put)) => {
+                let numbered = Range { prefix: put.prefix.clone(), ..Range::default() };
+                self.range(Action::Read, &put.tree, Some(&numbered)).is_ok()
+            }
+            Some(Kind::AddValue(add)) => reads(&add.tree, &add.key),
+            Some(Kind::RemoveValue(remove)) => reads(&remove.tree, &remove.key),
+            Some(Kind::RemoveValues(remove)) => reads(&remove.tree, &remove.key),
+            // These need the right to read anyway.
+            Some(Kind::Get(_) | Kind::Scan(_) | Kind::Add(_) | Kind::GetValues(_) | Kind::RenameTree(_)) => true,
+            Some(Kind::CreateTree(_) | Kind::DropTree(_) | Kind::KeepPrevious(_)) => true,
+            Some(Kind::Session(_) | Kind::Layer(_)) | None => true,
+        }
+    }
+
     /// System trees hold the results of other users' transactions, so a watcher of them needs what a backup needs.
+    /// The tree of etcd's keys holds only those.
     pub fn watch(&self, watch: &WatchRequest) -> Verdict {
-        if watch.tree.starts_with('$') || watch.tree.is_empty() && watch.include_system {
+        let is_system_tree = watch.tree.starts_with('$') && watch.tree != calamus_etcd::KEYS;
+        if is_system_tree || watch.tree.is_empty() && watch.include_system {
             self.has(Privilege::Backup).map_err(|_| "watch system trees, which takes the right to run backups")?;
         }
         let verdict = self.range(Action::Read, &watch.tree, watch.range.as_ref());
@@ -261,5 +287,8 @@ mod tests {
         assert!(some.watch(&watch("apple", false)).is_ok() && some.watch(&watch("", false)).is_err());
         assert!(all.watch(&watch("", false)).is_ok());
         assert!(all.watch(&watch("", true)).is_err() && all.watch(&watch("$sessions", true)).is_err());
+        let etcd = rights(&[("r", "$etcd", range::all())]);
+        assert!(etcd.watch(&watch("$etcd", false)).is_ok() && some.watch(&watch("$etcd", false)).is_err());
+        assert!(all.watch(&watch("$etcd.log", true)).is_err());
     }
 }

@@ -43,14 +43,13 @@ impl KvService {
         check_owner(&self.node, caller, Owned::Lease(request.lease_id)).await
     }
 
-    /// Lists only keys that the caller may read or write: an operator may have bound others to the lease.
+    /// Lists only keys that the caller may read: an operator may have bound others to the lease.
     async fn describe_for(&self, caller: &Caller, request: LeaseRequest) -> Result<LeaseState, TxnError> {
         self.check_lease(caller, request).await?;
         let mut state = self.node.describe_lease(request).await?;
         caller.with_user(|user| {
             let Some((_, rights)) = user else { return };
-            let may = |action, tree: &str, key: &[u8]| rights.key(action, tree, key).is_ok();
-            state.keys.retain(|one| may(Action::Read, &one.tree, &one.key) || may(Action::Write, &one.tree, &one.key));
+            state.keys.retain(|one| rights.key(Action::Read, &one.tree, &one.key).is_ok());
         })?;
         Ok(state)
     }

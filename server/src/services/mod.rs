@@ -48,6 +48,7 @@ pub mod status;
 mod txn_stream;
 mod values;
 mod watch;
+mod withheld;
 
 use std::sync::Arc;
 

@@ -12,6 +12,7 @@ use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use ring::digest::{SHA256, digest};
 
+use super::withheld::{self, Masks};
 use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::rights::{Rights, quote};
@@ -53,8 +54,14 @@ async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Resul
             |_| TxnError::not_committed(reason::TIMEOUT, "this node reached no leader in time; nothing was changed");
         tokio::time::timeout(Duration::from_millis(request.timeout_ms.into()), check).await.map_err(late)??;
     }
+    let masks = caller.with_user(|user| user.and_then(|(_, rights)| Masks::of(rights, &request)))?;
     let mut record = WriteRecord { caller, what: caller.audits_writes().then(|| describe_writes(&request)).flatten() };
-    let result = node.txn(request).await;
+    let mut result = match masks {
+        Some(masks) => masks.run(node, request).await,
+        None => node.txn(request).await,
+    };
+    // A session may repeat a response that has a mask, although the user has gained the right since.
+    result.iter_mut().for_each(withheld::apply);
     if let Some(what) = record.what.take() {
         let note = |done: &TxnResponse| {
             format!("txn {}{}: ", done.txn_id, if done.guards_held { "" } else { ", guards failed" })
@@ -193,5 +200,7 @@ pub async fn close_session(
 pub async fn resolve(node: &Node, caller: &Caller, request: ResolveRequest) -> Result<ResolveResponse, TxnError> {
     caller.require_current(|_| Ok(())).await?;
     check_owner(node, caller, Owned::Session(request.transaction.unwrap_or_default().id)).await?;
-    node.resolve(request).await
+    let mut response = node.resolve(request).await?;
+    response.committed.iter_mut().for_each(withheld::apply);
+    Ok(response)
 }

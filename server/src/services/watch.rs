@@ -6,7 +6,8 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::kv::require;
-use crate::access::rights::Rights;
+use crate::access::Caller;
+use crate::access::rights::{Action, Rights};
 use crate::services::status::of_txn_error;
 use crate::watch::{WatchStream, Watches};
 
@@ -15,8 +16,8 @@ impl Watch for Watches {
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
-        require_watch(&request, request.get_ref().clone())?;
-        let started = self.start(request.into_inner()).await;
+        let watches = permit(self, &request, request.get_ref().clone())?;
+        let started = watches.start(request.into_inner()).await;
         started.map(Response::new).map_err(|error| of_txn_error(&error))
     }
 
@@ -24,12 +25,18 @@ impl Watch for Watches {
         &self,
         request: Request<WatchBatchesRequest>,
     ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
-        require_watch(&request, request.get_ref().watch.clone().unwrap_or_default())?;
-        let started = self.start_batched(request.into_inner()).await;
+        let watches = permit(self, &request, request.get_ref().watch.clone().unwrap_or_default())?;
+        let started = watches.start_batched(request.into_inner()).await;
         started.map(Response::new).map_err(|error| of_txn_error(&error))
     }
 }
 
-fn require_watch<T>(request: &Request<T>, watch: WatchRequest) -> Result<(), Status> {
-    require(request, || move |rights: &Rights| rights.watch(&watch))
+/// Checks the caller, and returns the service in the form that the caller may use.
+fn permit<T>(watches: &Watches, request: &Request<T>, watch: WatchRequest) -> Result<Watches, Status> {
+    let reads_part = |rights: &Rights| rights.range(Action::Read, &watch.tree, None).is_err();
+    let is_limited = Caller::of(request).with_user(|user| user.is_some_and(|(_, rights)| reads_part(rights)));
+    let is_limited = is_limited.map_err(|error| of_txn_error(&error))?;
+    require(request, || move |rights: &Rights| rights.watch(&watch))?;
+    // The bounds of a range delete are often keys, which this user may not be allowed to read.
+    Ok(watches.clipping(is_limited))
 }

@@ -32,6 +32,8 @@ pub struct Filter {
     pub include_system: bool,
     /// Send what a key held before each put and delete, where the journal has it.
     pub previous: bool,
+    /// Report of a range delete only the part within `range`.
+    pub clips: bool,
 }
 
 impl Filter {
@@ -176,13 +178,32 @@ impl Filter {
         begins_before_the_end && ends_after_the_start && !self.range.is_empty()
     }
 
+    fn clip(&self, mut deleted: KeyBounds) -> KeyBounds {
+        if !self.clips {
+            return deleted;
+        }
+        if deleted.start[..] < *self.range.start() {
+            deleted.start = Bytes::copy_from_slice(self.range.start());
+            deleted.start_excluded = false;
+        }
+        if let Some(end) = self.range.end()
+            && deleted.end.as_ref().is_none_or(|deleted| deleted[..] >= *end)
+        {
+            deleted.end = Some(Bytes::copy_from_slice(end));
+            deleted.end_included = false;
+        }
+        deleted
+    }
+
     fn kind(&self, kind: &ChangeKind) -> Kind {
         // In a multi-value tree the value identifies the change just as the key does, so `keys_only` keeps it.
         let member = |key: &Bytes, value: &ChangedValue| ValueChange { key: key.clone(), value: value.to_bytes() };
         match kind {
             ChangeKind::Put { key, value } => Kind::Put(PutChange { key: key.clone(), value: self.value(value) }),
             ChangeKind::Delete { key } => Kind::Delete(DeleteChange { key: key.clone() }),
-            ChangeKind::DeleteRange { range } => Kind::DeleteRange(DeleteRangeChange { range: Some(bounds(range)) }),
+            ChangeKind::DeleteRange { range } => {
+                Kind::DeleteRange(DeleteRangeChange { range: Some(self.clip(bounds(range))) })
+            }
             ChangeKind::CreateTree { multi } => Kind::TreeCreated(TreeCreated { many_values: *multi }),
             ChangeKind::DropTree => Kind::TreeDropped(TreeDropped {}),
             ChangeKind::RenameTree { new_name } => Kind::TreeRenamed(TreeRenamed { new_name: new_name.clone() }),

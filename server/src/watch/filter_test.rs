@@ -29,7 +29,7 @@ fn filter(tree: &str, prefix: &str) -> Filter {
     let range = calamus_proto::v1::Range { prefix: prefix.to_owned().into(), ..Default::default() };
     let tree = Some(tree.to_owned()).filter(|tree| !tree.is_empty());
     let range = KeyRange::from_message(Some(&range)).unwrap();
-    Filter { tree, range, keys_only: false, include_system: false, previous: false }
+    Filter { tree, range, keys_only: false, include_system: false, previous: false, clips: false }
 }
 
 fn sent(filter: &Filter, frames: &[(FrameChanges, usize)]) -> Vec<WatchTransaction> {

@@ -53,6 +53,7 @@ pub struct Watches {
     tip: SharedTip,
     pace: Arc<Pace>,
     positions: Arc<Positions>,
+    clips: bool,
 }
 
 /// Where a watcher's messages go.
@@ -97,7 +98,12 @@ enum StreamEnd {
 impl Watches {
     /// Creates the watch service for `node`.
     pub fn new(node: Node) -> Watches {
-        Watches { node, tip: SharedTip::default(), pace: Arc::default(), positions: Arc::default() }
+        Watches { node, tip: SharedTip::default(), pace: Arc::default(), positions: Arc::default(), clips: false }
+    }
+
+    /// With `clips`, its watches see of a range delete only the part within their own range.
+    pub(crate) fn clipping(&self, clips: bool) -> Watches {
+        Watches { clips, ..self.clone() }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -130,7 +136,7 @@ impl Watches {
     }
 
     async fn spawn(&self, request: WatchRequest, previous: bool, outlet: Outlet) -> Result<(), TxnError> {
-        let filter = filter_of(&request, previous)?;
+        let filter = Filter { clips: self.clips, ..filter_of(&request, previous)? };
         let start = match request.start {
             Some(Start::Now(_)) => {
                 let (snapshot, _) = self.node.read(Consistency::Linearizable).await?;
@@ -165,7 +171,14 @@ fn filter_of(request: &WatchRequest, previous: bool) -> Result<Filter, TxnError>
     }
     let range = KeyRange::from_message(request.range.as_ref())
         .map_err(|(word, text)| TxnError::invalid(word, format!("the range to watch: {text}")))?;
-    Ok(Filter { tree, range, keys_only: request.keys_only, include_system: request.include_system, previous })
+    Ok(Filter {
+        tree,
+        range,
+        keys_only: request.keys_only,
+        include_system: request.include_system,
+        previous,
+        clips: false,
+    })
 }
 
 struct Watcher {

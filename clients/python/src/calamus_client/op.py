@@ -1,5 +1,7 @@
 """The operations of a transaction. For any other, build a `calamus_client.v1.kv_pb2.Operation`."""
 
+import warnings
+
 from ._types import Data, to_bytes, to_range
 from .v1 import kv_pb2 as kv
 
@@ -14,9 +16,15 @@ def delete(tree: str, key: Data) -> kv.Operation:
     return kv.Operation(delete=kv.Delete(tree=tree, key=to_bytes(key)))
 
 
-def delete_range(tree: str, *, prefix: Data = b"", start: Data = b"", end: Data | None = None) -> kv.Operation:
+def delete_range(
+    tree: str, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+) -> kv.Operation:
     """Deletes the keys with `prefix`, or from `start` to before `end`. Result: `delete_range.deleted`."""
-    return kv.Operation(delete_range=kv.DeleteRange(tree=tree, range=to_range(prefix, start, end)))
+    for name, bound in (("prefix", prefix), ("start", start)):
+        if bound in ("", b""):
+            warnings.warn(f"`{name}` is empty, so it does not limit the keys to delete", stacklevel=2)
+    keys = to_range(b"" if prefix is None else prefix, b"" if start is None else start, end)
+    return kv.Operation(delete_range=kv.DeleteRange(tree=tree, range=keys))
 
 
 def get(tree: str, key: Data) -> kv.Operation:

@@ -4,8 +4,11 @@ use calamus_client::{Client, KeyRange, Position, Range, ReadAs, SeenTxn, Tree};
 use clap::Args;
 
 use super::bytes;
-use crate::cli::Failure;
 use crate::cli::common::say_if_not_there_yet;
+use crate::cli::credentials::warn;
+use crate::cli::{Exit, Failure};
+
+pub const EMPTY_PREFIX: &str = "--prefix is empty, so it selects all keys";
 
 /// A range of keys.
 #[derive(Clone, Debug, Default, Args)]
@@ -30,8 +33,27 @@ impl RangeArgs {
         self.bounds(hex).map(KeyRange::from)
     }
 
-    /// Passes the bounds on unchanged, so that the node rejects a start after the end.
+    /// As [`Self::range`], but refuses an empty upper bound. It usually comes from a variable that is not set, and a
+    /// node would take it as no bound.
+    pub(super) fn range_to_delete(&self, hex: bool) -> Result<KeyRange, Failure> {
+        if self.to.as_deref() == Some("") {
+            let next = "give --to a key; to delete to the end of the tree, omit it";
+            return Err(Failure::new("nothing was deleted", "--to is empty", next).with_exit(Exit::Usage));
+        }
+        self.range(hex)
+    }
+
+    /// Passes the bounds on unchanged, so that the node rejects a start after the end. Warns about empty ones.
     pub(super) fn bounds(&self, hex: bool) -> Result<Range, Failure> {
+        for (text, warning) in [
+            (&self.prefix, EMPTY_PREFIX),
+            (&self.from, "--from is empty, so the range begins at the first key"),
+            (&self.to, "--to is empty, so the range ends with the last key"),
+        ] {
+            if text.as_deref() == Some("") {
+                warn(warning);
+            }
+        }
         let parse = |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
         let (start, end) = (parse(&self.from, "--from")?.into(), parse(&self.to, "--to")?.into());
         Ok(Range { start, end, prefix: parse(&self.prefix, "--prefix")?.into() })

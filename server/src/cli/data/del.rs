@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::args::RangeArgs;
 use super::session::{self, SessionArgs};
-use super::{DataArgs, bytes, committed_json, next_step, print_done};
+use super::{DataArgs, WITHHELD, bytes, committed_json, next_step, print_done};
 use crate::cli::{Exit, Failure};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
         Some(key) => Op::delete(&args.tree, bytes::parse(key, args.hex, "key")?),
         None => {
             assert!(args.range.is_given() || args.all, "clap requires a key or a range");
-            let range = args.range.range(args.hex)?;
+            let range = args.range.range_to_delete(args.hex)?;
             if !args.atomic && !args.session.is_given() {
                 return in_parts(&args, args.data.connect().await?.tree(&args.tree).delete_range(range)).await;
             }
@@ -124,20 +124,23 @@ fn report(args: &DelArgs, done: &Committed) -> (String, Exit) {
         _ => 0,
     };
     // An empty range is normal, but a missing key has its own exit code.
-    let exit = if deleted == 0 && args.key.is_some() { Exit::No } else { Exit::Done };
+    let exit = if done.txn_id == 0 && deleted == 0 && args.key.is_some() { Exit::No } else { Exit::Done };
     (summary(args, done.txn_id, deleted, (done.attempts, done.unknown_attempts), None), exit)
 }
 
 fn summary(args: &DelArgs, txn_id: u64, deleted: u64, attempts: (u32, u32), parts: Option<u32>) -> String {
+    // A delete that finds nothing has a txn id only if the node withholds its result.
+    let is_withheld = deleted == 0 && txn_id != 0;
     if args.data.json() {
         let mut document = committed_json(txn_id, attempts);
-        document["deleted"] = deleted.into();
+        document["deleted"] = json!((!is_withheld).then_some(deleted));
         if let Some(parts) = parts {
             document["parts"] = parts.into();
         }
         return document.to_string();
     }
     match (deleted, parts) {
+        _ if is_withheld => format!("committed as txn {txn_id}; {WITHHELD}"),
         (0, _) => "nothing to delete".to_owned(),
         (_, Some(parts @ 2..)) => format!("{deleted} deleted in {parts} parts, the last committed as txn {txn_id}"),
         _ => format!("{deleted} deleted, committed as txn {txn_id}"),

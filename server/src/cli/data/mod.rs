@@ -4,7 +4,7 @@
 //! unchanged, and `scan` escapes unprintable bytes. In JSON output a byte string has two fields: `"key_hex"`, and
 //! (without `--hex`) `"key"`, which is null unless the bytes are UTF-8. JSON input accepts either field.
 
-mod args;
+pub(super) mod args;
 pub(super) mod bytes;
 pub(super) mod count;
 mod del;
@@ -44,6 +44,9 @@ use serde_json::{Value, json};
 use super::common::write;
 use super::credentials::CredentialFlags;
 use super::{ClientArgs, Exit, Failure, block_on};
+
+/// Stands for the count in the answer to a write, if the node withholds it.
+const WITHHELD: &str = "the count is withheld, because this user may not read there";
 
 /// The data commands. Each has a module of the same name.
 #[derive(Debug, Subcommand)]

@@ -10,6 +10,7 @@ use tonic::Code;
 
 use super::DataArgs;
 use super::args::ReadArgs;
+use crate::access::rights::{Action, Area, Rights};
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure, table};
 
@@ -28,10 +29,17 @@ pub struct TreesArgs {
 pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
     let trees = describe(&client, &args).await.map_err(|error| args.data.read_failed("trees", &error))?;
+    let rights = limited_rights(&client, &trees).await.map_err(|error| args.data.read_failed("trees", &error))?;
+    let is_told = |tree: &str| rights.as_ref().is_none_or(|rights| rights.range(Action::Read, tree, None).is_ok());
     if args.data.json() {
         let line = |(TreeDescription { name, entries, bytes, .. }, depth): &Described| {
             let pages = bytes / PAGE_BYTES as u64;
-            format!("{}\n", json!({ "tree": name, "entries": entries, "pages": pages, "bytes": bytes, "depth": depth }))
+            let document = if is_told(name) {
+                json!({ "tree": name, "entries": entries, "pages": pages, "bytes": bytes, "depth": depth })
+            } else {
+                json!({ "tree": name, "entries": null, "pages": null, "bytes": null, "depth": null })
+            };
+            format!("{document}\n")
         };
         return print(trees.iter().map(line).collect::<String>(), Exit::Done);
     }
@@ -42,12 +50,33 @@ pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     let mut shown = table::new(&["tree", "entries", "size", "depth"]);
     for (tree, depth) in trees {
         let name = super::bytes::escape(tree.name.as_bytes());
-        shown.add_row([name, tree.entries.to_string(), table::bytes(tree.bytes), table::or_dash(depth)]);
+        if is_told(&tree.name) {
+            shown.add_row([name, tree.entries.to_string(), table::bytes(tree.bytes), table::or_dash(depth)]);
+        } else {
+            shown.add_row([name.as_str(), "-", "-", "-"]);
+        }
     }
     for column in [1, 2, 3] {
         shown.column_mut(column).expect("the table has four columns").set_cell_alignment(CellAlignment::Right);
     }
     print(format!("{shown}\n"), Exit::Done)
+}
+
+/// The user's rights, if they may be why a tree looks empty: the node sends 0 for the sizes that it withholds.
+async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<Rights>, ReadError> {
+    if !crate::peer::credentials().dialer().is_secure() || trees.iter().all(|(tree, _)| tree.entries > 0) {
+        return Ok(None);
+    }
+    let who = match client.cluster().who_am_i().await {
+        Ok(who) if who.enabled && who.by != "node" => who,
+        Ok(_) => return Ok(None),
+        // A port that checks no caller knows no users.
+        Err(error) if error.0.reason == "tls_required" => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let grants = who.roles.iter().flat_map(|role| &role.grants);
+    let areas = grants.filter_map(|grant| Area::of(grant).ok()).collect();
+    Ok(Some(Rights::new(vec![areas], Vec::new())))
 }
 
 /// A tree, and its depth unless the node runs version 0.1.0.

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::bytes::{entry_json, from_json, with_bytes};
 use super::committed_json;
+use crate::cli::credentials::warn;
 
 /// Shown by `calamus txn --help`.
 pub(super) const HELP: &str = r#"The transaction is one JSON object. If all guards hold, `operations` run, else `otherwise`:
@@ -114,6 +115,11 @@ fn required(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec
     from_json(name, text, hex)?.ok_or_else(|| format!("`{name}` (or `{name}_hex`) is missing"))
 }
 
+/// Whether a field is given, in either form, and has no bytes.
+fn is_empty(text: &Option<String>, hex: &Option<String>) -> bool {
+    text.as_deref() == Some("") || hex.as_deref() == Some("")
+}
+
 impl Description {
     pub fn into_txn(self) -> Result<Txn, String> {
         let mut txn = Txn::new();
@@ -164,7 +170,7 @@ impl OperationForm {
                 ("put", put(f.tree(), f.key()?, f.value()?), f)
             }
             Self::Delete(f) => ("delete", Op::delete(f.tree(), f.key()?), f),
-            Self::DeleteRange(f) => ("delete_range", Op::delete_range(f.tree(), f.range()?), f),
+            Self::DeleteRange(f) => ("delete_range", Op::delete_range(f.tree(), f.range_to_delete()?), f),
             Self::Get(f) => ("get", Op::get(f.tree(), f.key()?), f),
             Self::Scan(f) => {
                 let (limit, reverse) = (f.limit.take().and_then(NonZeroU32::new), f.reverse.take() == Some(true));
@@ -184,7 +190,7 @@ impl OperationForm {
             }
             Self::AddValue(f) => ("add_value", Op::add_value(f.tree(), f.key()?, f.value()?), f),
             Self::RemoveValue(f) => ("remove_value", Op::remove_value(f.tree(), f.key()?, f.value()?), f),
-            Self::RemoveValues(f) => ("remove_values", Op::remove_values(f.tree(), f.key()?, f.range()?), f),
+            Self::RemoveValues(f) => ("remove_values", Op::remove_values(f.tree(), f.key()?, f.range_to_delete()?), f),
             Self::GetValues(f) => {
                 let (limit, reverse) = (f.limit.take().and_then(NonZeroU32::new), f.reverse.take() == Some(true));
                 ("get_values", Op::get_values(f.tree(), f.key()?, f.range()?, limit, reverse), f)
@@ -215,7 +221,24 @@ impl OperationFields {
         required("value", self.value.take(), self.value_hex.take())
     }
 
+    /// As [`Self::range`], but refuses an empty upper bound, which a node would take as none.
+    fn range_to_delete(&mut self) -> Result<Range, String> {
+        if is_empty(&self.end, &self.end_hex) {
+            return Err("`end` is empty; give it a value, or omit it to delete to the end".to_owned());
+        }
+        self.range()
+    }
+
     fn range(&mut self) -> Result<Range, String> {
+        for (name, text, hex) in [
+            ("prefix", &self.prefix, &self.prefix_hex),
+            ("start", &self.start, &self.start_hex),
+            ("end", &self.end, &self.end_hex),
+        ] {
+            if is_empty(text, hex) {
+                warn(&format!("`{name}` is empty, so it does not limit its range"));
+            }
+        }
         let start = from_json("start", self.start.take(), self.start_hex.take())?.unwrap_or_default();
         let end = from_json("end", self.end.take(), self.end_hex.take())?.unwrap_or_default();
         let prefix = from_json("prefix", self.prefix.take(), self.prefix_hex.take())?.unwrap_or_default();

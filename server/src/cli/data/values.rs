@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::args::{RangeArgs, ReadArgs};
 use super::session::{self, SessionArgs};
-use super::{DataArgs, bytes, committed_json};
+use super::{DataArgs, WITHHELD, bytes, committed_json};
 use crate::cli::common::stdout_failed;
 use crate::cli::{Exit, Failure};
 
@@ -87,10 +87,13 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
         let changed = |at: &usize| done.result(*at) == Some(OpResult::ValuesChanged { count: 1 });
         let count = (0..args.values.len()).filter(changed).count();
         let mut document = committed_json(done.txn_id, (done.attempts, done.unknown_attempts));
-        document[verb] = count.into();
+        // A removal that finds nothing, like an addition of what is there, has a txn id only if its result is withheld.
+        let is_withheld = count == 0 && done.txn_id != 0;
+        document[verb] = json!((!is_withheld).then_some(count));
         let line = match done.txn_id {
             _ if args.data.json() => document.to_string(),
             0 => format!("nothing {verb}"),
+            txn_id if is_withheld => format!("committed as txn {txn_id}; {WITHHELD}"),
             txn_id => format!("{count} {verb}, committed as txn {txn_id}"),
         };
         (line, Exit::Done)

@@ -76,6 +76,9 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         (None, None) if args.from_oldest => WatchFrom::Oldest,
         (None, None) => WatchFrom::Now,
     };
+    if args.prefix.as_deref() == Some("") {
+        super::credentials::warn(super::data::args::EMPTY_PREFIX);
+    }
     let prefix = bytes::parse(args.prefix.as_deref().unwrap_or(""), args.hex, "--prefix")?;
     let options = WatchOptions {
         from,
