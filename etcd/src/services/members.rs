@@ -156,7 +156,7 @@ impl Etcd {
         let mut described = Member { id: member.raft_id, is_learner: is_learner(&member), ..Member::default() };
         if !is_unstarted(&member) {
             described.name = member.name;
-            described.client_ur_ls = vec![published.unwrap_or(&own).clone()];
+            described.client_ur_ls = published.unwrap_or(&own).split(',').map(str::to_owned).collect();
         }
         described.peer_ur_ls = vec![own];
         described

@@ -30,6 +30,7 @@ mod backup;
 pub(crate) mod bodies;
 pub(crate) mod cluster;
 pub(crate) mod connections;
+mod failed_handshakes;
 mod get;
 pub(crate) mod handshake;
 mod health;
@@ -47,6 +48,7 @@ pub mod status;
 mod txn_stream;
 mod values;
 mod watch;
+mod withheld;
 
 use std::sync::Arc;
 
