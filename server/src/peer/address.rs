@@ -16,6 +16,7 @@
 //! each other.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use calamus_proto::v1::{AddRequest, Aim};
@@ -34,7 +35,8 @@ const WARN_EVERY: u32 = 40;
 
 /// The background task that announces this node's address whenever the membership is out of date.
 pub async fn keep_known(node: &Node) -> Infallible {
-    futures::future::join(announce_changes(node), check_own_address(node)).await.0
+    let was_current = AtomicBool::new(false);
+    tokio::join!(announce_changes(node, &was_current), note_current(node, &was_current), check_own_address(node)).0
 }
 
 /// Warns once if this node cannot reach itself at its advertised address, since its peers may fail too. This detects a
@@ -50,16 +52,12 @@ async fn check_own_address(node: &Node) {
     }
 }
 
-async fn announce_changes(node: &Node) -> Infallible {
+async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
     let mut rounds = 0;
-    let mut was_current = false;
     loop {
-        let is_ready =
-            !was_current && rounds == 0 && is_listed_here(node) && node.wait_ready(POLL_INTERVAL).await.is_ok();
-        was_current |= is_ready && is_listed_here(node);
         let other = node.own_entry().filter(|entry| entry.address != node.engine().identity().advertise);
-        if let Some(entry) = other.clone().filter(|_| was_current) {
-            was_current = take_over(node, entry.address).await;
+        if let Some(entry) = other.clone().filter(|_| was_current.load(Ordering::Relaxed)) {
+            was_current.store(take_over(node, entry.address).await, Ordering::Relaxed);
         } else if other.is_some() {
             // An unspecified aim keeps the member's current role.
             let request = peer::add_request(node, Aim::Unspecified, false);
@@ -76,8 +74,16 @@ async fn announce_changes(node: &Node) -> Infallible {
     }
 }
 
-fn is_listed_here(node: &Node) -> bool {
-    node.own_entry().is_some_and(|entry| entry.address == node.engine().identity().advertise)
+/// Sets `was_current` as soon as this node has caught up, and the membership has its address.
+async fn note_current(node: &Node, was_current: &AtomicBool) {
+    loop {
+        let is_ready = node.wait_ready(CALL_TIMEOUT).await.is_ok();
+        if is_ready && node.own_entry().is_some_and(|entry| entry.address == node.engine().identity().advertise) {
+            was_current.store(true, Ordering::Relaxed);
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL / 10).await;
+    }
 }
 
 /// Stores the address that an operator has given this member. Returns whether that has worked.

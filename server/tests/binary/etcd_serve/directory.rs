@@ -12,12 +12,12 @@ use crate::common::{content, run, run_ok, stderr, text};
 
 const HASH_BYTES: u64 = 32;
 /// A frame of etcd's log with entry 1, which is empty, as that of a new leader.
-const NO_WRITE: &[u8] = b"\x08\0\0\0\0\0\0\0\x08\x02\x1a\x04\x10\x01\x18\x01";
+pub const NO_WRITE: &[u8] = b"\x08\0\0\0\0\0\0\0\x08\x02\x1a\x04\x10\x01\x18\x01";
 /// A frame with entry 2, which puts the key `late`.
 const WRITE: &[u8] = b"\x10\0\0\0\0\0\0\0\x08\x02\x1a\x0c\x18\x02\x22\x08\x22\x06\x0a\x04late";
 
 /// Lays out a member whose `db` has the key `k`.
-fn create_member(dir: &Path, log: &[u8]) {
+pub fn create_member(dir: &Path, log: &[u8]) {
     std::fs::create_dir_all(dir.join("member/snap")).unwrap();
     std::fs::create_dir_all(dir.join("member/wal")).unwrap();
     std::fs::write(dir.join("member/wal/0000000000000000-0000000000000000.wal"), log).unwrap();
@@ -30,7 +30,7 @@ fn create_member(dir: &Path, log: &[u8]) {
 }
 
 /// The words of the command in `advice` that begins with `program`.
-fn advised<'a>(advice: &'a str, program: &str) -> Vec<&'a str> {
+pub fn advised<'a>(advice: &'a str, program: &str) -> Vec<&'a str> {
     let (_, rest) = advice.split_once(&format!(": {program} ")).unwrap_or_else(|| panic!("{program}: {advice}"));
     rest.lines().next().unwrap().split(' ').collect()
 }

@@ -2,6 +2,7 @@
 
 mod directory;
 mod founding;
+mod kubeadm;
 mod members;
 mod program;
 
