@@ -15,7 +15,7 @@
 //! The count errs only upwards: it includes entries that were never committed, and requests that changed nothing.
 //! Checksums are not verified, because no content is taken from the log.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -30,6 +30,9 @@ use super::schema;
 
 /// In the bucket `meta`: 8 bytes, big-endian.
 const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+/// In the bucket `meta`, since 3.5. That version began to store the index after every entry.
+const TERM: &[u8] = b"term";
+const PUT_REQUEST: u32 = 4;
 const LENGTH_BYTES: u64 = 8;
 const ENTRY_RECORD: i64 = 2;
 const REQUEST_ENTRY: i32 = 0;
@@ -62,6 +65,9 @@ pub struct Backlog {
     pub saved_index: u64,
     /// The number of writes in the log after that entry. etcd may have acknowledged them.
     pub writes: u64,
+    /// `db` may hold these writes after all. etcd 3.4 does not move the index for some of them, such as a new lease or a
+    /// delete of nothing, so this happens after a clean stop too.
+    pub is_doubtful: bool,
 }
 
 impl Backlog {
@@ -70,16 +76,16 @@ impl Backlog {
     /// # Errors
     /// Fails if either cannot be read or is damaged, and if the folder has no log.
     pub fn read(db: &Path, wal: &Path) -> Result<Backlog, SnapshotError> {
-        let saved_index = saved_index(db)?;
+        let (saved_index, is_always_moved) = saved_index(db)?;
         let files = log_files(wal)?;
         let Some(last) = files.last() else { return Err(damaged("its write-ahead log has no files")) };
-        let mut unsaved = BTreeSet::new();
+        let mut unsaved = BTreeMap::new();
         for path in &files {
             let is_whole = read_entries(path, |entry| {
                 // A new leader overwrites the end of the log by appending an earlier index again.
                 unsaved.split_off(&entry.index);
-                if entry.index > saved_index && is_write(entry) {
-                    unsaved.insert(entry.index);
+                if let Some(operation) = write_in(entry).filter(|_| entry.index > saved_index) {
+                    unsaved.insert(entry.index, operation);
                 }
             })?;
             if !is_whole && path != last {
@@ -87,26 +93,31 @@ impl Backlog {
             }
             if !is_whole {
                 // A crash tears the last write, but damage looks the same, and may hide any number of them.
-                unsaved.insert(u64::MAX);
+                unsaved.insert(u64::MAX, PUT_REQUEST);
             }
         }
-        Ok(Backlog { saved_index, writes: unsaved.len() as u64 })
+        let has_put = unsaved.values().any(|operation| *operation == PUT_REQUEST);
+        let is_doubtful = !unsaved.is_empty() && !is_always_moved && !has_put;
+        Ok(Backlog { saved_index, writes: unsaved.len() as u64, is_doubtful })
     }
 }
 
-fn saved_index(db: &Path) -> Result<u64, SnapshotError> {
+/// Also returns whether that version of etcd moves the index for every entry.
+fn saved_index(db: &Path) -> Result<(u64, bool), SnapshotError> {
     let file = File::open(db)?;
     let length = file.metadata()?.len();
     let bolt = BoltReader::open(file, length)?;
-    let Some(meta) = bolt.bucket(schema::META)? else { return Ok(0) };
-    for entry in bolt.entries(&meta) {
+    let mut index = 0;
+    let mut has_term = false;
+    for entry in bolt.bucket(schema::META)?.iter().flat_map(|meta| bolt.entries(meta)) {
         let entry = entry?;
+        has_term |= entry.key == TERM;
         if entry.key == CONSISTENT_INDEX {
             let bytes = entry.value[..].try_into().map_err(|_| damaged("the index of its last entry is malformed"))?;
-            return Ok(u64::from_be_bytes(bytes));
+            index = u64::from_be_bytes(bytes);
         }
     }
-    Ok(0)
+    Ok((index, has_term))
 }
 
 fn log_files(wal: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
@@ -153,22 +164,26 @@ fn read_entries(path: &Path, mut visit: impl FnMut(&Entry)) -> Result<bool, Snap
     Ok(left == 0)
 }
 
-fn is_write(entry: &Entry) -> bool {
+/// The number of the operation, if the entry is a write. A malformed request counts as a put.
+fn write_in(entry: &Entry) -> Option<u32> {
     if entry.kind != REQUEST_ENTRY {
-        return false;
+        return None;
     }
     let mut rest = &entry.data[..];
     while !rest.is_empty() {
-        let Ok((number, wire_type)) = decode_key(&mut rest) else { return true };
+        let Ok((number, wire_type)) = decode_key(&mut rest) else { return Some(PUT_REQUEST) };
         // A request of the v2 API, with which a member publishes its URLs, has a method's name in field 2.
         if number == 2 {
-            return false;
+            return None;
         }
-        if WRITES.contains(&number) || skip_field(wire_type, number, &mut rest, DecodeContext::default()).is_err() {
-            return true;
+        if WRITES.contains(&number) {
+            return Some(number);
+        }
+        if skip_field(wire_type, number, &mut rest, DecodeContext::default()).is_err() {
+            return Some(PUT_REQUEST);
         }
     }
-    false
+    None
 }
 
 #[cfg(test)]
@@ -188,18 +203,25 @@ mod tests {
         [&(record.len() as u64 | mark).to_le_bytes()[..], &record, &vec![0; padding]].concat()
     }
 
-    /// The writes that a `db` with the entries up to 5 lacks.
     fn lacking(files: &[Vec<u8>]) -> Result<u64, SnapshotError> {
+        compare(files, true).map(|backlog| backlog.writes)
+    }
+
+    /// Compares a log with a `db` that holds the entries up to 5.
+    fn compare(files: &[Vec<u8>], has_term: bool) -> Result<Backlog, SnapshotError> {
         let temp = tempfile::tempdir().unwrap();
         let db = temp.path().join("db");
         let mut bolt = BoltWriter::new(File::create(&db).unwrap(), 4096);
         bolt.push(CONSISTENT_INDEX, &5u64.to_be_bytes()).unwrap();
+        if has_term {
+            bolt.push(TERM, &1u64.to_be_bytes()).unwrap();
+        }
         bolt.end_bucket(schema::META).unwrap();
         bolt.finish().unwrap();
         for (number, bytes) in files.iter().enumerate() {
             std::fs::write(temp.path().join(format!("{number:016x}.wal")), bytes).unwrap();
         }
-        Backlog::read(&db, temp.path()).map(|backlog| backlog.writes)
+        Backlog::read(&db, temp.path())
     }
 
     #[test]
@@ -211,6 +233,16 @@ mod tests {
         let unsaved = [frame(6, PUT), frame(7, PUT)].concat();
         assert_eq!(lacking(&[saved.clone(), unsaved.clone()]).unwrap(), 2);
         assert_eq!(lacking(&[saved, unsaved, frame(7, b"")]).unwrap(), 1, "a new leader has overwritten one");
+    }
+
+    #[test]
+    fn only_a_put_proves_that_the_file_of_an_old_version_lags() {
+        let is_doubtful = |request, has_term| compare(&[frame(6, request)], has_term).unwrap().is_doubtful;
+        let grant: &[u8] = b"\x42\x02\x08\x05";
+        assert_eq!(
+            [is_doubtful(grant, false), is_doubtful(grant, true), is_doubtful(PUT, false)],
+            [true, false, false]
+        );
     }
 
     #[test]

@@ -320,7 +320,7 @@ impl Checked {
         let length = file.metadata().map_err(unreadable)?.len();
         let checked = Checked::new(file, &name)?;
         if !has_hash(length) {
-            crate::startup::etcd_directory::check_is_complete(path)?;
+            crate::startup::etcd_directory::check_is_complete(path)?.inspect(|doubt| warn(doubt));
             warn(&format!(
                 "{name} has no SHA-256; a member's `db` file has all writes only if the member was up to date and \
                  stopped cleanly"

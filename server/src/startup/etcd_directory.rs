@@ -93,15 +93,22 @@ fn has_log(folder: &Path) -> bool {
     entries.any(|entry| entry.path().extension().is_some_and(|extension| extension == "wal"))
 }
 
-/// Fails if `file` is the `db` of a member whose log, in the usual place beside it, has writes that it lacks.
-pub(crate) fn check_is_complete(file: &Path) -> Result<(), Failure> {
-    let Some(member) = file.ancestors().nth(2).filter(|_| file.ends_with(DB)) else { return Ok(()) };
+/// Fails if `file` is the `db` of a member whose log, in the usual place beside it, has writes that it lacks. Returns
+/// a warning if that cannot be decided.
+pub(crate) fn check_is_complete(file: &Path) -> Result<Option<String>, Failure> {
+    let Some(member) = file.ancestors().nth(2).filter(|_| file.ends_with(DB)) else { return Ok(None) };
     let wal = member.join("wal");
     if !has_log(&wal) {
-        return Ok(());
+        return Ok(None);
     }
     let why = match Backlog::read(file, &wal) {
-        Ok(Backlog { writes: 0, .. }) => return Ok(()),
+        Ok(Backlog { writes: 0, .. }) => return Ok(None),
+        Ok(Backlog { writes, is_doubtful: true, .. }) => {
+            return Ok(Some(format!(
+                "the write-ahead log has {writes} later writes; {} holds them only if etcd was stopped cleanly",
+                file.display()
+            )));
+        }
         Ok(Backlog { writes, .. }) => format!("the write-ahead log in {} has {writes} more", wal.display()),
         Err(error) => format!("it cannot be compared with the write-ahead log in {}: {error}", wal.display()),
     };
