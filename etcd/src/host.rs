@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use calamus_proto::etcd::importpb::Accounts;
-use calamus_proto::v1::Privilege;
+use calamus_proto::v1::{Member, Privilege};
 use tonic::Status;
 
 use crate::span::Span;
@@ -28,6 +28,16 @@ pub trait Host: Send + Sync + 'static {
 
     /// Changes the member of this name, through the leader.
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status>;
+
+    /// Adds an unstarted member, through the leader.
+    async fn add_member(&self, _member: Member) -> Result<(), Status> {
+        Err(Status::unimplemented("this server does not add members"))
+    }
+
+    /// Stores the member's new address, through the leader.
+    async fn move_member(&self, _member: Member) -> Result<(), Status> {
+        Err(Status::unimplemented("this server does not change the addresses of members"))
+    }
 }
 
 /// A change of the membership.
@@ -82,11 +92,15 @@ impl Permit {
         self.0.as_ref().map(|visitor| visitor.check(&allows)).transpose()
     }
 
-    /// Unlike a check, this records no refusal.
     pub(crate) fn writes_everything(&self) -> bool {
+        self.is_allowed(|rights| rights.writes(&Span::ALL))
+    }
+
+    /// Unlike a check, this records no refusal.
+    pub(crate) fn is_allowed(&self, allows: impl Fn(&dyn Rights) -> bool) -> bool {
         let may = std::cell::Cell::new(true);
         let note = |rights: &dyn Rights| {
-            may.set(rights.writes(&Span::ALL));
+            may.set(allows(rights));
             true
         };
         self.check(note).is_ok() && may.get()

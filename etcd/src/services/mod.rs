@@ -5,7 +5,8 @@
 //! | `kv` | `KV` and `Watch` |
 //! | `lease` | `Lease` |
 //! | `queue` | `Lock` and `Election` |
-//! | `cluster` | `Cluster` and `Maintenance` |
+//! | `members` | `Cluster` |
+//! | `cluster` | `Maintenance` |
 //! | `moving` | `Import`, and the file of `Maintenance.Snapshot` |
 //! | `memory` | reserves the memory of responses |
 //! | `pages` | reads all keys of a revision, a part at a time |
@@ -13,6 +14,7 @@
 mod cluster;
 mod kv;
 mod lease;
+mod members;
 mod memory;
 mod moving;
 mod pages;

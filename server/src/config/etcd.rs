@@ -4,13 +4,14 @@ use calamus_etcd::Retention;
 use clap::builder::FalseyValueParser;
 use clap::{Args, value_parser};
 
-use super::Endpoint;
+use super::urls::Urls;
 
 const DEFAULT_PROGRESS_MS: u32 = 5000;
 /// A change holds two values, and must fit one value of the engine.
 pub(crate) const MAX_REQUEST_KIB: u32 = 4000;
 const DEFAULT_REQUEST_KIB: u32 = 1536;
 const DEFAULT_TXN_OPS: u32 = 128;
+const DEFAULT_MAX_LEARNERS: u32 = 1;
 
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "etcd's API")]
@@ -18,13 +19,14 @@ pub(crate) struct EtcdConfig {
     /// Serve etcd's v3 API, by gRPC and JSON, on the node's own port. See docs/operations/etcd.md.
     #[arg(long, env = "CALAMUS_ETCD", value_parser = FalseyValueParser::new())]
     pub etcd: bool,
-    /// As --etcd, and also at this address, which serves nothing else of Calamus' API.
+    /// As --etcd, and also at these addresses, which serve nothing else of Calamus' API. They are separated by commas,
+    /// and each may begin with http:// or https://.
     #[arg(long, env = "CALAMUS_ETCD_LISTEN", value_name = "HOST:PORT")]
-    pub etcd_listen: Option<Endpoint>,
-    /// The address that the member list gives to etcd's clients. Default: the advertised host, with the port of
-    /// --etcd-listen if there is one.
+    pub etcd_listen: Option<Urls>,
+    /// The addresses that the member list gives to etcd's clients, written as for --etcd-listen. Default: those of
+    /// --etcd-listen if there are any, or else the advertised address.
     #[arg(long, env = "CALAMUS_ETCD_ADVERTISE", value_name = "HOST:PORT")]
-    pub etcd_advertise: Option<Endpoint>,
+    pub etcd_advertise: Option<Urls>,
     /// As --etcd, and also the part of the v2 API that Patroni's driver `etcd` needs.
     #[arg(long, env = "CALAMUS_ETCD_V2", value_parser = FalseyValueParser::new())]
     pub etcd_v2: bool,
@@ -45,6 +47,9 @@ pub(crate) struct EtcdConfig {
     /// The most compares, and operations in each branch, of a transaction.
     #[arg(long, env = "CALAMUS_ETCD_TXN_OPS", default_value_t = DEFAULT_TXN_OPS, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]
     pub etcd_txn_ops: u32,
+    /// Refuse `etcdctl member add --learner` while the cluster has this many learners.
+    #[arg(long, env = "CALAMUS_ETCD_MAX_LEARNERS", default_value_t = DEFAULT_MAX_LEARNERS, value_parser = value_parser!(u32).range(0..=64), value_name = "N")]
+    pub etcd_max_learners: u32,
 }
 
 impl Default for EtcdConfig {
@@ -59,6 +64,7 @@ impl Default for EtcdConfig {
             etcd_progress_ms: DEFAULT_PROGRESS_MS,
             etcd_request_kib: DEFAULT_REQUEST_KIB,
             etcd_txn_ops: DEFAULT_TXN_OPS,
+            etcd_max_learners: DEFAULT_MAX_LEARNERS,
         }
     }
 }

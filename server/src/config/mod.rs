@@ -3,14 +3,17 @@
 //! `node.meta` stores the name, the listen address and the advertised address, so only the first start needs more than
 //! `--dir`. On later starts, flags can change the addresses, but a different name is rejected.
 
+pub(crate) mod as_etcd;
 mod endpoint;
 pub(crate) mod etcd;
+pub(crate) mod etcd_tls;
 pub mod faults;
 pub mod file;
 pub(crate) mod flags;
 pub(crate) mod memory;
 pub(crate) mod security;
 mod sizes;
+pub(crate) mod urls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -207,6 +210,9 @@ pub(crate) struct ServeConfig {
     /// All values, with their sources.
     #[arg(skip)]
     pub settings: Vec<Setting>,
+    /// Set by `calamus etcd serve`.
+    #[arg(skip)]
+    pub as_etcd: Option<as_etcd::AsEtcd>,
 }
 
 /// The flags for metrics and the log.
@@ -218,9 +224,10 @@ pub(crate) struct MonitoringConfig {
     /// Log reads and writes that take this long, in milliseconds; 0 for none. At most one line a second for each kind.
     #[arg(long, env = "CALAMUS_SLOW_MS", default_value_t = DEFAULT_SLOW_MS, value_name = "MS")]
     pub slow_ms: u32,
-    /// Also serve /metrics, /livez and /readyz at this address, without TLS and to any caller.
+    /// Also serve /metrics, /livez and /readyz at these addresses, separated by commas: without TLS and to any caller,
+    /// or after https:// with the certificates of --cert-file.
     #[arg(long, env = "CALAMUS_METRICS_LISTEN", value_name = "HOST:PORT")]
-    pub metrics_listen: Option<Endpoint>,
+    pub metrics_listen: Option<urls::Urls>,
     /// Do not time calls and frames, and do not serve /metrics.
     #[arg(long, env = "CALAMUS_NO_METRICS", value_parser = FalseyValueParser::new())]
     pub no_metrics: bool,
@@ -245,7 +252,18 @@ impl ServeConfig {
             no_metrics: false,
         };
         let (join_lists, memory, security, etcd, arguments, file, settings) = Default::default();
-        ServeConfig { join_lists, node: node.clone(), memory, monitoring, security, etcd, arguments, file, settings }
+        ServeConfig {
+            join_lists,
+            node: node.clone(),
+            memory,
+            monitoring,
+            security,
+            etcd,
+            arguments,
+            file,
+            settings,
+            as_etcd: None,
+        }
     }
 
     /// The `--join` addresses in their given order, without duplicates.

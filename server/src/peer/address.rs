@@ -9,10 +9,14 @@
 //! and every other member in turn; members forward the request to the leader. A hung or dead member costs a few
 //! seconds. The request is idempotent, and the node repeats it until the change is committed locally.
 //!
+//! Once the node has caught up and has found its own address listed, only an operator changes that entry, with `etcdctl
+//! member update`. The node then stores the new address instead of announcing the old one.
+//!
 //! If so many nodes have moved that there is no leader, the network layer of `calamus_replication` first lets them find
 //! each other.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use calamus_proto::v1::{AddRequest, Aim};
@@ -31,7 +35,8 @@ const WARN_EVERY: u32 = 40;
 
 /// The background task that announces this node's address whenever the membership is out of date.
 pub async fn keep_known(node: &Node) -> Infallible {
-    futures::future::join(announce_changes(node), check_own_address(node)).await.0
+    let was_current = AtomicBool::new(false);
+    tokio::join!(announce_changes(node, &was_current), note_current(node, &was_current), check_own_address(node)).0
 }
 
 /// Warns once if this node cannot reach itself at its advertised address, since its peers may fail too. This detects a
@@ -47,10 +52,13 @@ async fn check_own_address(node: &Node) {
     }
 }
 
-async fn announce_changes(node: &Node) -> Infallible {
+async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
     let mut rounds = 0;
     loop {
-        if node.own_entry().is_some_and(|entry| entry.address != node.engine().identity().advertise) {
+        let other = node.own_entry().filter(|entry| entry.address != node.engine().identity().advertise);
+        if let Some(entry) = other.clone().filter(|_| was_current.load(Ordering::Relaxed)) {
+            was_current.store(take_over(node, entry.address).await, Ordering::Relaxed);
+        } else if other.is_some() {
             // An unspecified aim keeps the member's current role.
             let request = peer::add_request(node, Aim::Unspecified, false);
             if let Err(why) = announce(node, &request).await
@@ -64,6 +72,26 @@ async fn announce_changes(node: &Node) -> Infallible {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Sets `was_current` as soon as this node has caught up, and the membership has its address.
+async fn note_current(node: &Node, was_current: &AtomicBool) {
+    loop {
+        let is_ready = node.wait_ready(CALL_TIMEOUT).await.is_ok();
+        if is_ready && node.own_entry().is_some_and(|entry| entry.address == node.engine().identity().advertise) {
+            was_current.store(true, Ordering::Relaxed);
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL / 10).await;
+    }
+}
+
+/// Stores the address that an operator has given this member. Returns whether that has worked.
+async fn take_over(node: &Node, address: String) -> bool {
+    warn!(address, "this member's address was changed; if the node does not answer there, restart it there");
+    let engine = node.engine().clone();
+    let stored = tokio::task::spawn_blocking(move || engine.set_addresses(&engine.identity().listen, &address)).await;
+    matches!(stored, Ok(Ok(())))
 }
 
 async fn announce(node: &Node, request: &AddRequest) -> Result<(), String> {

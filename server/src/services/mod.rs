@@ -31,6 +31,7 @@ mod backup;
 pub(crate) mod bodies;
 pub(crate) mod cluster;
 pub(crate) mod connections;
+mod failed_handshakes;
 mod get;
 pub(crate) mod handshake;
 mod health;
@@ -51,6 +52,7 @@ mod txn_stream;
 mod value_scan;
 mod values;
 mod watch;
+mod withheld;
 
 use std::sync::Arc;
 

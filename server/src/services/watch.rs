@@ -8,7 +8,8 @@ use tonic::{Request, Response, Status};
 
 use super::kv::require;
 use super::memory::respond;
-use crate::access::rights::Rights;
+use crate::access::Caller;
+use crate::access::rights::{Action, Rights};
 use crate::services::status::of_txn_error;
 use crate::watch::{WatchStream, Watches};
 
@@ -17,9 +18,9 @@ impl Watch for Watches {
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
-        require_watch(&request, request.get_ref().clone())?;
+        let watches = permit(self, &request, request.get_ref().clone())?;
         let account = Account::of(&request);
-        let started = self.start_within(&account, request.into_inner()).await;
+        let started = watches.start_within(&account, request.into_inner()).await;
         started.map(|messages| respond(&account, messages)).map_err(|error| of_txn_error(&error))
     }
 
@@ -27,14 +28,20 @@ impl Watch for Watches {
         &self,
         request: Request<WatchBatchesRequest>,
     ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
-        require_watch(&request, request.get_ref().watch.clone().unwrap_or_default())?;
+        let watches = permit(self, &request, request.get_ref().watch.clone().unwrap_or_default())?;
         let account = Account::of(&request);
         let messages =
-            self.start_batched(&account, request.into_inner()).await.map_err(|error| of_txn_error(&error))?;
+            watches.start_batched(&account, request.into_inner()).await.map_err(|error| of_txn_error(&error))?;
         Ok(respond(&account, messages).map(|messages| Box::pin(messages) as _))
     }
 }
 
-fn require_watch<T>(request: &Request<T>, watch: WatchRequest) -> Result<(), Status> {
-    require(request, || move |rights: &Rights| rights.watch(&watch))
+/// Checks the caller, and returns the service in the form that the caller may use.
+fn permit<T>(watches: &Watches, request: &Request<T>, watch: WatchRequest) -> Result<Watches, Status> {
+    let reads_part = |rights: &Rights| rights.range(Action::Read, &watch.tree, None).is_err();
+    let is_limited = Caller::of(request).with_user(|user| user.is_some_and(|(_, rights)| reads_part(rights)));
+    let is_limited = is_limited.map_err(|error| of_txn_error(&error))?;
+    require(request, || move |rights: &Rights| rights.watch(&watch))?;
+    // The bounds of a range delete are often keys, which this user may not be allowed to read.
+    Ok(watches.clipping(is_limited))
 }

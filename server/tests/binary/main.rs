@@ -10,6 +10,7 @@ mod dev;
 mod drill;
 mod dump;
 mod etcd;
+mod etcd_serve;
 mod lock;
 mod lock_children;
 mod machine;
