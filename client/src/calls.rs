@@ -2,7 +2,7 @@
 //!
 //! A write goes to one node at a time, and is retried only if the last failure allows it. A slow read is hedged: the
 //! client also sends it to a second node and takes the first response. Reads then avoid the slow node until it
-//! recovers.
+//! recovers. `frozen.rs` keeps a call from waiting for a node that the cluster has left behind.
 //!
 //! The rare paths are boxed, because a call's future is as large as its largest path, and is copied for every call.
 
@@ -15,6 +15,7 @@ use tonic::Status;
 
 use crate::client::{Client, MAX_TIMEOUT, ReadFrom};
 use crate::connections::Connection;
+use crate::frozen::LOOK_AFTER;
 use crate::outcome::{ReadError, TxnError};
 use crate::retry::{AttemptError, OTHER_CLUSTER, TIMEOUT, UNREACHABLE, was_closed};
 use crate::routing::{Avoided, Purpose};
@@ -192,7 +193,7 @@ impl Client {
                     if let Some(asked) = asked {
                         address.clone_into(&mut asked.lock().unwrap_or_else(PoisonError::into_inner));
                     }
-                    let result = self.attempt(&address, budget, call).await;
+                    let result = self.attempt(&address, budget, if_unknown, call).await;
                     (address, result)
                 }
                 Err(error) => (String::new(), Err(error)),
@@ -258,18 +259,34 @@ impl Client {
         &self,
         address: &str,
         budget: Duration,
+        if_unknown: IfUnknown,
         call: &impl Fn(Connection, Duration) -> F,
     ) -> Result<T, AttemptError> {
         let (begun, pool) = (Instant::now(), &self.discovery.pool);
+        let term = self.discovery.elections.term();
         let mut first = true;
         loop {
             let node = match pool.connected(address) {
-                Some(node) => node,
-                None => Box::pin(self.connect_within(address, budget.saturating_sub(begun.elapsed()))).await?,
+                Some(node) if if_unknown == IfUnknown::Repeat || node.pulse().is_recent() => node,
+                _ => Box::pin(self.connect_within(address, budget.saturating_sub(begun.elapsed()), if_unknown)).await?,
             };
             let left = budget.saturating_sub(begun.elapsed());
-            let error = match timeout(left, call(node.clone(), left)).await {
-                Ok(Ok(value)) => return Ok(value),
+            let mut answer = pin!(call(node.clone(), left));
+            let mut answered = timeout(left.min(LOOK_AFTER), &mut answer).await;
+            if answered.is_err() && left > LOOK_AFTER {
+                answered = tokio::select! {
+                    biased;
+                    answered = timeout(budget.saturating_sub(begun.elapsed()), answer) => answered,
+                    () = Box::pin(self.discovery.gone_on_without(address, term)) => {
+                        return Err(pool.evict_if_broken(&node, AttemptError::left_behind(address)));
+                    }
+                };
+            }
+            let error = match answered {
+                Ok(Ok(value)) => {
+                    node.pulse().note_answer();
+                    return Ok(value);
+                }
                 Ok(Err(status)) if first && was_closed(&status) => {
                     pool.evict(&node);
                     first = false;
@@ -282,21 +299,40 @@ impl Client {
         }
     }
 
-    /// Connects, but gives up early if another node is connected. That is safe, because nothing has been sent yet.
-    async fn connect_within(&self, address: &str, budget: Duration) -> Result<Connection, AttemptError> {
+    /// Connects, and waits for a sign of life if the call cannot be repeated. Gives up early if another node is connected
+    /// or elected. That is safe, because nothing has been sent yet.
+    async fn connect_within(
+        &self,
+        address: &str,
+        budget: Duration,
+        if_unknown: IfUnknown,
+    ) -> Result<Connection, AttemptError> {
         let pool = &self.discovery.pool;
-        let mut connecting = pin!(pool.connect(address));
+        let term = self.discovery.elections.term();
+        let must_answer = if_unknown == IfUnknown::Stop && self.discovery.routing().has_other_than(address);
+        let mut connecting = pin!(async {
+            let node = pool.connect(address).await?;
+            if must_answer {
+                node.await_sign_of_life().await.map_err(|error| pool.evict_if_broken(&node, error))?;
+            }
+            Ok(node)
+        });
         let early = budget.min(SHORT_CONNECT_TIMEOUT);
         let elapsed = match timeout(early, &mut connecting).await {
             Ok(node) => return node,
             Err(elapsed) => elapsed,
         };
-        if pool.has_other_than(address) {
-            return Err(AttemptError::unreachable(address, &elapsed));
+        if !pool.has_other_than(address) {
+            tokio::select! {
+                connected = timeout(budget - early, connecting) => {
+                    if let Ok(node) = connected {
+                        return node;
+                    }
+                }
+                () = self.discovery.gone_on_without(address, term) => {}
+            }
         }
-        timeout(budget - early, connecting)
-            .await
-            .unwrap_or_else(|elapsed| Err(AttemptError::unreachable(address, &elapsed)))
+        Err(AttemptError::unreachable(address, &elapsed))
     }
 }
 

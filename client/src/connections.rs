@@ -22,6 +22,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::credentials::Credentials;
+use crate::frozen::Pulse;
 use crate::retry::{AttemptError, BAD_TOKEN};
 use crate::txn_stream::{Multiplexer, StreamFailures};
 
@@ -53,6 +54,7 @@ struct Link {
     /// Cloned by each scan that runs on the channel.
     scans: Arc<()>,
     multiplexer: Multiplexer,
+    pulse: Pulse,
     caller: Arc<Caller>,
 }
 
@@ -91,6 +93,10 @@ impl Connection {
 
     pub fn multiplexer(&self) -> &Multiplexer {
         &self.0.multiplexer
+    }
+
+    pub fn pulse(&self) -> &Pulse {
+        &self.0.pulse
     }
 
     pub fn kv(&self) -> KvClient<Channel> {
@@ -205,7 +211,8 @@ impl Pool {
         let connect = || async {
             let (channel, caller) = (self.dial(address).await?, self.caller.clone());
             let (scans, multiplexer) = (Arc::default(), Multiplexer::new(self.stream_failures.clone()));
-            Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, caller })))
+            let pulse = Pulse::default();
+            Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, pulse, caller })))
         };
         slot.get_or_try_init(connect).await.cloned()
     }
@@ -249,6 +256,8 @@ impl Pool {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            // Each late answer to a cancelled call counts as such a reset, and must not end the other calls.
+            .http2_max_local_error_reset_streams(usize::MAX)
             .max_frame_size(FRAME_BYTES);
         // Connect eagerly, so that a connection failure proves that nothing was sent.
         self.credentials().dialer().connect(endpoint).await.map_err(|e| AttemptError::unreachable(address, &e))

@@ -21,6 +21,7 @@ use crate::connections::Pool;
 use crate::credentials::Credentials;
 use crate::dns;
 use crate::endpoint::{Endpoint, EndpointError};
+use crate::frozen::Elections;
 use crate::retry::{AttemptError, REFUSED};
 use crate::routing::{Avoided, Purpose, Routing};
 use crate::topology::{KnownNode, Topology, TopologyError};
@@ -104,6 +105,7 @@ pub(crate) struct Discovery {
     pub diagnostics: Diagnostics,
     pub starting_watches: Arc<StartingWatches>,
     pub hedged_reads: Semaphore,
+    pub elections: Elections,
     file: Option<PathBuf>,
     routing: Mutex<Routing>,
     refreshing: tokio::sync::Mutex<()>,
@@ -137,6 +139,7 @@ impl Discovery {
             diagnostics,
             starting_watches: Arc::default(),
             hedged_reads: Semaphore::new(MAX_HEDGED_READS),
+            elections: Elections::default(),
             file: options.topology_file.clone(),
             routing: Mutex::new(Routing::new(seeds, topology)),
             refreshing: tokio::sync::Mutex::new(()),
@@ -350,7 +353,10 @@ impl Discovery {
         let mut request = node.request_to_any_cluster(StatusRequest { all_nodes });
         request.metadata_mut().insert(ROUTING_METADATA, MetadataValue::from_static("1"));
         let error = match timeout_at(end, node.cluster().status(request)).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            Ok(Ok(answer)) => {
+                node.pulse().note_answer();
+                return Ok(answer.into_inner());
+            }
             Ok(Err(status)) => AttemptError::of(&status, address),
             // A new connection may reach another node, through a load balancer or a name with several addresses.
             Err(_) => AttemptError::silent(address, limit),
@@ -361,7 +367,11 @@ impl Discovery {
     /// Records a node's status. Returns whether it named a credible leader.
     pub fn learn(&self, address: &str, status: NodeStatus) -> Result<bool, String> {
         let mut routing = self.routing();
+        let term = status.term;
         let learnt = routing.learn(address, status);
+        if learnt == Ok(true) {
+            self.elections.note_term(term);
+        }
         if routing.confirmed {
             self.pool.bind_to(&routing.topology.cluster_id);
         }

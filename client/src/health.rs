@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_proto::v1::{Consistency, ListTreesRequest, ReadPoint};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
 use crate::calls::Attempt;
@@ -85,6 +87,14 @@ impl Discovery {
                 }
             }
         });
+    }
+
+    /// Whether any node but the one at `address` answers a linearizable read in time.
+    pub async fn other_serves_reads(&self, address: &str) -> bool {
+        let mut others = self.routing().addresses(false);
+        others.retain(|other| other != address);
+        let reads: FuturesUnordered<_> = others.iter().map(|other| self.serves_reads(other)).collect();
+        timeout(HEALTHY_READ, reads.any(std::future::ready)).await == Ok(true)
     }
 
     /// Whether a node answers a linearizable read.

@@ -37,6 +37,7 @@ mod delete;
 mod discovery;
 mod dns;
 mod endpoint;
+mod frozen;
 mod health;
 mod key_range;
 mod lease;

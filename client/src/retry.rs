@@ -103,6 +103,14 @@ impl AttemptError {
         AttemptError { failure, cause, unknown: true, retryable: true, leader: None, broken: true }
     }
 
+    /// The request was sent, and the cluster has gone on without the node. Its outcome is unknown.
+    pub fn left_behind(node: &str) -> AttemptError {
+        let cause = "no answer, and another node leads now".to_owned();
+        let message = format!("node {node} has not answered, and another node leads now");
+        let failure = Failure::new("leader_lost", message, Code::Unknown).at(node);
+        AttemptError { failure, cause, unknown: true, retryable: true, leader: None, broken: true }
+    }
+
     /// Whether the node names a leader from which it got no response itself.
     pub fn leader_is_silent(&self) -> bool {
         self.leader.is_some() && matches!(self.failure.reason.as_str(), TIMEOUT | UNREACHABLE)
@@ -199,6 +207,10 @@ pub(crate) fn was_closed(status: &Status) -> bool {
 }
 
 fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
+    // A node that stops in order names the last request that it takes. `h2` fails only the later ones with its GOAWAY.
+    if let Some(error) = error.downcast_ref::<h2::Error>() {
+        return error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR);
+    }
     // On HTTP/2, `hyper` reports "canceled" only for requests that it never sent.
     error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
 }

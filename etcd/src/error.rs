@@ -12,7 +12,7 @@ macro_rules! refusals {
     ($($code:ident { $($name:ident = $text:literal,)* })*) => {
         impl Refusal {
             $($(#[doc = $text] pub const $name: Refusal = Refusal(Code::$code, concat!("etcdserver: ", $text));)*)*
-            const ALL: &[Refusal] = &[$($(Refusal::$name,)*)*];
+            pub(crate) const ALL: &[Refusal] = &[$($(Refusal::$name,)*)*];
         }
     };
 }
@@ -128,7 +128,7 @@ pub fn status_of(error: impl Into<TxnError>) -> Status {
         }
         reason::STOPPING => Refusal::STOPPED,
         reason::DISK_FULL => Refusal::NO_SPACE,
-        reason::OVERLOADED | reason::CLIENT_LIMIT | reason::SLOW_DOWN => Refusal::TOO_MANY_REQUESTS,
+        reason::OVERLOADED | reason::CLIENT_LIMIT => Refusal::TOO_MANY_REQUESTS,
         reason::TXN_TOO_LARGE | reason::VALUE_TOO_LARGE => Refusal::TOO_LARGE,
         reason::RESULT_TOO_LARGE => Refusal::RESPONSE_TOO_LARGE,
         reason::BAD_CREDENTIALS => Refusal::AUTH_FAILED,

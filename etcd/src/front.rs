@@ -5,8 +5,8 @@
 
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
@@ -16,13 +16,14 @@ use calamus_replication::error::{Outcome, TxnError, reason};
 use calamus_replication::layer::LayerError;
 use calamus_replication::{Leadership, Node};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::Status;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
 
 use crate::error::{Refusal, status_of};
 use crate::host::{Host, Permit};
 use crate::layer::{Command, EtcdLayer, Reply, Request};
+use crate::quorum::{Contact, Quorum};
 use crate::store::{Budget, State, View};
 use crate::watch::Hub;
 
@@ -30,6 +31,8 @@ const READ_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write is tried again.
 const PATIENCE: Duration = Duration::from_secs(7);
 const PAUSE: Duration = Duration::from_millis(20);
+/// A token is judged when its stream opens, which is at most this long before its first watcher is created.
+const TOKEN_CHECK_AGE: Duration = Duration::from_secs(1);
 /// The reads that may run on threads of their own at once.
 const LONG_READS: usize = 16;
 
@@ -43,7 +46,7 @@ pub struct Options {
     pub max_txn_ops: usize,
     /// How often an idle watcher that has asked for it is told the revision.
     pub progress_interval: Duration,
-    /// The node's least election timeout. After three without a quorum, clients that require a leader are told so.
+    /// The node's least election timeout. After about ten without a quorum, clients that require a leader are told so.
     pub election_timeout: Duration,
     /// `http` or `https`, for the members' URLs.
     pub scheme: &'static str,
@@ -82,8 +85,9 @@ struct Shared {
     /// local reads wait for it.
     acknowledged: AtomicU64,
     long_reads: Arc<Semaphore>,
-    /// Kept current only while streams listen.
-    is_leaderless: watch::Sender<bool>,
+    quorum: Quorum,
+    /// When the first linearizable read of this process ended.
+    caught_up_at: OnceLock<Instant>,
 }
 
 /// A consistent view of this node's trees. Drop it as soon as possible.
@@ -119,19 +123,20 @@ impl Etcd {
         Etcd(Arc::new(Shared {
             node: node.clone(),
             host,
+            quorum: Quorum::new(node.clone(), options.election_timeout),
+            caught_up_at: OnceLock::new(),
             options,
             ids,
             leadership: node.leadership(),
             hub: Hub::default(),
             acknowledged: AtomicU64::new(0),
             long_reads: Arc::new(Semaphore::new(LONG_READS)),
-            is_leaderless: watch::Sender::new(false),
         }))
     }
 
     /// The background task: feeds the watchers, notices a lost quorum, and tells the cluster this node's URL.
     pub async fn run(&self) -> Infallible {
-        tokio::join!(self.hub().run(self), self.follow_quorum(), self.publish_url()).0
+        tokio::join!(self.hub().run(self), self.0.quorum.run(), self.publish_url()).0
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -188,6 +193,9 @@ impl Etcd {
             let seen = if is_serializable { seen } else { SeenTxn::default() };
             match timeout_at(limit, self.node().read_at_least(consistency, seen)).await.map_err(|_| Refusal::TIMEOUT)? {
                 Ok((txn, _)) => {
+                    if !is_serializable {
+                        self.note_caught_up();
+                    }
                     let snapshot = Snapshot::new(txn).map_err(status_of)?;
                     snapshot.state.check_usable()?;
                     if !snapshot.must_jump() {
@@ -196,7 +204,7 @@ impl Etcd {
                     drop(snapshot);
                     Box::pin(self.send(&Command::Continue(()).into())).await?;
                 }
-                Err(error) => pause_or_fail(error, &mut deadline).await?,
+                Err(error) => pause_or_fail(self.node(), error, &mut deadline).await?,
             }
         }
     }
@@ -234,7 +242,8 @@ impl Etcd {
             let checked = permit.check(|rights| self.allows(rights, command));
             let checked = match checked {
                 // The right may be newer than this node's copy.
-                Err(_) if !self.node().leads() && Box::pin(self.snapshot(false)).await.is_ok() => {
+                Err(_) if self.may_lack_rights() => {
+                    Box::pin(self.catch_up()).await?;
                     permit.check(|rights| self.allows(rights, command))
                 }
                 checked => checked,
@@ -270,59 +279,92 @@ impl Etcd {
                 if std::mem::replace(&mut progress, applied) != applied {
                     deadline = None;
                 }
-                pause_or_fail(TxnError::not_committed(reason::TIMEOUT, error.message), &mut deadline).await?;
+                pause_or_fail(self.node(), TxnError::not_committed(reason::TIMEOUT, error.message), &mut deadline)
+                    .await?;
                 continue;
             }
             let may_repeat =
                 error.outcome == Outcome::Unknown && request.command.as_ref().is_some_and(Command::is_idempotent);
-            pause_or_fail(TxnError { retryable: error.retryable || may_repeat, ..error }, &mut deadline).await?;
+            let error = TxnError { retryable: error.retryable || may_repeat, ..error };
+            pause_or_fail(self.node(), error, &mut deadline).await?;
         }
+    }
+
+    /// Waits until this node has applied all earlier commits, also through a failover.
+    pub(crate) async fn catch_up(&self) -> Result<(), Status> {
+        through_failover(self.node(), || self.node().read(Consistency::Linearizable)).await?;
+        self.note_caught_up();
+        Ok(())
+    }
+
+    fn note_caught_up(&self) {
+        self.0.caught_up_at.get_or_init(|| {
+            self.host().note_caught_up();
+            Instant::now()
+        });
+    }
+
+    fn may_lack_rights(&self) -> bool {
+        !self.node().leads() || self.0.caught_up_at.get().is_none()
     }
 
     /// Checks a right that does not concern keys, by the newest policy.
     pub(crate) async fn require(&self, permit: &Permit, privilege: Privilege) -> Result<(), Status> {
-        self.node().read(Consistency::Linearizable).await.map_err(status_of)?;
+        self.catch_up().await?;
         permit.check(|rights| rights.has(privilege)).map(drop)
     }
 
-    /// Returns whether the call has the metadata `hasleader`. Refuses such a call if the cluster has no leader.
-    pub(crate) async fn check_leader(&self, metadata: &MetadataMap) -> Result<bool, Status> {
+    /// Returns `refusal` if a new watcher is to be cancelled with it, which its client takes as final.
+    ///
+    /// # Errors
+    /// Fails if this node may only lack the newest users and rights. That ends the stream, and the client opens another.
+    pub(crate) fn refusal_of_watcher(&self, refusal: Status) -> Result<Status, Status> {
+        if refusal.code() == Code::Unavailable {
+            return Err(refusal);
+        }
+        let needed = if Refusal::INVALID_TOKEN.is(&refusal) { TOKEN_CHECK_AGE } else { Duration::ZERO };
+        let has_caught_up = self.0.caught_up_at.get().is_some_and(|at| at.elapsed() >= needed);
+        if has_caught_up && self.0.quorum.contact() < Contact::Adrift {
+            return Ok(refusal);
+        }
+        let why = refusal.message();
+        Err(Status::unavailable(format!("this member may not know the newest users and rights ({why}); try again")))
+    }
+
+    /// Returns whether the call has the metadata `hasleader`. Such a call waits for the end of an election.
+    ///
+    /// # Errors
+    /// Fails for such a call if this node finds no leader, or its consensus has stopped.
+    pub async fn check_leader(&self, metadata: &MetadataMap) -> Result<bool, Status> {
         if metadata.get("hasleader").is_none_or(|value| value != "true") {
             return Ok(false);
         }
-        let is_known = self.0.is_leaderless.receiver_count() > 0 && *self.0.is_leaderless.borrow();
-        if !is_known && self.has_leader().await { Ok(true) } else { Err(Refusal::NO_LEADER.into()) }
-    }
-
-    /// A node that has not been up to date for two election timeouts may only lag. So it asks for a quorum, during a third.
-    async fn has_leader(&self) -> bool {
-        let limit = self.options().election_timeout;
-        let ask = async {
-            while !self.node().reaches_quorum().await {
-                sleep(PAUSE).await;
-            }
-        };
-        Duration::from_micros(self.node().local_point().age_micros) < 2 * limit
-            || timeout(limit, Box::pin(ask)).await.is_ok()
+        tokio::select! {
+            biased;
+            () = self.stopped() => Err(Refusal::STOPPED.into()),
+            has_leader = self.0.quorum.has_leader() => if has_leader { Ok(true) } else { Err(Refusal::NO_LEADER.into()) },
+        }
     }
 
     /// Resolves when a stream must end: when the consensus stops, or without a leader if it `requires_leader`.
     pub(crate) async fn stream_end(&self, requires_leader: bool) -> Status {
-        let mut leadership = self.0.leadership.clone();
-        let stopped = async { drop(leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })).await) };
-        let leaderless = async { drop(self.0.is_leaderless.subscribe().wait_for(|is| *is).await) };
         tokio::select! {
-            () = stopped => Refusal::STOPPED.into(),
-            () = leaderless, if requires_leader => Refusal::NO_LEADER.into(),
+            biased;
+            () = self.stopped() => Refusal::STOPPED.into(),
+            () = self.0.quorum.lost(), if requires_leader => Refusal::NO_LEADER.into(),
         }
     }
 
-    async fn follow_quorum(&self) {
-        loop {
-            sleep(5 * PAUSE).await;
-            let is_leaderless = self.0.is_leaderless.receiver_count() > 0 && !self.has_leader().await;
-            self.0.is_leaderless.send_if_modified(|was| std::mem::replace(was, is_leaderless) != is_leaderless);
-        }
+    /// Resolves when this node seems to be cut off, to an error after which etcd's Go client tries its next endpoint.
+    /// See [`crate::Wording::can_be_dismissed`].
+    pub async fn dismissal(&self) -> Status {
+        self.0.quorum.dismisses().await;
+        Status::unavailable("this member reaches no leader; try another member")
+    }
+
+    async fn stopped(&self) {
+        let mut leadership = self.0.leadership.clone();
+        let _ = leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })).await;
     }
 
     async fn publish_url(&self) {
@@ -341,10 +383,29 @@ impl Etcd {
     }
 }
 
+/// Repeats an attempt on `node` for up to 7 s, while it fails for a passing reason and has changed nothing.
+///
+/// # Errors
+/// Fails with the last error, in etcd's words.
+pub async fn through_failover<T, F>(node: &Node, attempt: impl Fn() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, TxnError>>,
+{
+    let mut deadline = None;
+    loop {
+        match attempt().await {
+            Ok(value) => return Ok(value),
+            Err(error) => pause_or_fail(node, error, &mut deadline).await?,
+        }
+    }
+}
+
 /// Waits a moment if the request may be tried again. The first failure sets the deadline.
-async fn pause_or_fail(error: TxnError, deadline: &mut Option<Instant>) -> Result<(), Status> {
+async fn pause_or_fail(node: &Node, error: TxnError, deadline: &mut Option<Instant>) -> Result<(), Status> {
     let is_late = Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
-    if !error.retryable || is_late || matches!(error.reason, reason::STORAGE | reason::STOPPING) {
+    // If it is the leader that stops, another one follows.
+    let has_stopped = matches!(*node.leadership().borrow(), Leadership::Stopped { .. });
+    if !error.retryable || is_late || has_stopped || error.reason == reason::STORAGE {
         return Err(status_of(error));
     }
     sleep(PAUSE).await;

@@ -26,6 +26,9 @@ pub trait Host: Send + Sync + 'static {
     /// Adds the users and roles of a snapshot. It may be called again with the same ones.
     async fn import_accounts(&self, accounts: Accounts) -> Result<(), Status>;
 
+    /// Says that this node has applied all that was committed when it started, and so knows the users.
+    fn note_caught_up(&self) {}
+
     /// Changes the member of this name, through the leader.
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status>;
 }

@@ -12,6 +12,7 @@
 //! | `services` | the gRPC services |
 //! | `watch` | watch streams, and the hub that feeds them |
 //! | `front`, `rights` | [`Etcd`]: snapshots, calls of the layer, retries; the rights that they need |
+//! | `quorum`, `wording` | whether this node has a leader; errors after which etcd's Go client continues |
 //! | `layer` | writes, leases and compaction, on the leader |
 //! | `check` | what makes a request invalid |
 //! | `store` | the trees, and reading them at a revision |
@@ -24,22 +25,25 @@ mod front;
 mod host;
 pub mod http;
 mod layer;
+mod quorum;
 mod rights;
 mod services;
 pub mod snapshot;
 mod span;
 mod store;
 mod watch;
+mod wording;
 
 use bytes::Bytes;
 
 pub use error::{Refusal, status_of};
-pub use front::{Etcd, Options};
+pub use front::{Etcd, Options, through_failover};
 pub use host::{Host, MemberChange, Permit, Rights, Visitor};
 pub use layer::{EtcdLayer, Reply, Request, Retention};
 pub use span::Span;
 pub use store::KEYS;
 pub use store::layout::key_fits;
+pub use wording::Wording;
 
 /// The version of etcd whose behaviour this follows. Clients parse it, and choose their features by it.
 pub const VERSION: &str = "3.6.0";

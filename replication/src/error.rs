@@ -19,7 +19,8 @@ pub mod reason {
     macro_rules! words {
         ($($(#[$doc:meta])* $name:ident = $word:literal;)*) => {
             $($(#[$doc])* pub const $name: &str = $word;)*
-            const ALL: &[&str] = &[$($name),*];
+            /// All reasons that this version knows.
+            pub const ALL: &[&str] = &[$($name),*];
         };
     }
     words! {

@@ -10,8 +10,10 @@
 //! Shutdown, on a signal (`process/signals.rs`):
 //! 1. A running backup saves its progress.
 //! 2. Health changes to NOT_SERVING.
-//! 3. The node transfers leadership if the signal asks for it, stops and closes its files.
-//! 4. The gRPC server stops last, because the transfer needs it.
+//! 3. A leader transfers leadership if the signal asks for it. That needs the listener, for the successor's calls.
+//! 4. The listeners close. Clients get GOAWAY, and finish their calls while the node still works (`services/drain.rs`).
+//! 5. The node stops and closes its files.
+//! 6. The connections of the peers close.
 //!
 //! If the consensus stops, for example after a failed sync, the node logs that once. It keeps serving local reads and
 //! handling signals until it can restart (`process/restart.rs`).
@@ -22,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::{Disk, file_system_limits};
 use calamus_engine::replica::Engine;
-use calamus_proto::v1::{Aim, TransferRequest};
+use calamus_proto::v1::{Aim, Consistency, TransferRequest};
 use calamus_replication::leader::merger::{MergerOptions, WallClock};
 use calamus_replication::{Leadership, Node, NodeConfig as ReplicationConfig, NodeError};
 use calamus_tls::Dialer;
@@ -46,8 +48,10 @@ use crate::process::{log, output, parent, restart};
 use crate::seeding::SeedPreference;
 use crate::services::admission::{Admission, Port};
 use crate::services::connections::{self, Connections};
+use crate::services::drain::Drain;
 use crate::services::handshake::{self, Handshakes};
 use crate::services::limits::Limits;
+use crate::services::resume::Resumable;
 use crate::services::shortcut::Shortcut;
 use crate::services::{self, Health};
 use crate::startup::first_start::{FirstStart, How};
@@ -64,6 +68,8 @@ const READY_LIMIT: Duration = Duration::from_secs(10);
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a backup may take to save its progress at shutdown.
 const BACKUP_LIMIT: Duration = Duration::from_secs(2);
+/// How long a former leader waits for the first entries of its successor.
+const SUCCESSOR_LIMIT: Duration = Duration::from_millis(500);
 /// How long connections may take to close after the node has stopped.
 const DRAIN: Duration = Duration::from_millis(500);
 /// The idle time before a keep-alive ping, and the timeout for its response. It tolerates a briefly suspended process.
@@ -157,9 +163,9 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
     let routes = etcd::add_services(routes, &monitor, wishes, config, etcd_socket.as_ref());
     probes.get_or_init(|| monitor.clone());
-    let (stop, limits) = (watch::Sender::new(()), Limits::new(config.security.limits));
+    let (drain, limits) = (Drain::default(), Limits::new(config.security.limits));
     let ports = [(listening.socket, Port::Own)].into_iter().chain(etcd_socket.map(|socket| (socket, Port::Etcd)));
-    let start = |port| start_server(port, (&connections, &limits), &monitor, routes.clone(), config, stop.subscribe());
+    let start = |port| start_server(port, (&connections, &limits), &monitor, routes.clone(), config, drain.clone());
     let servers = ports.map(start).collect::<Result<Vec<_>, _>>()?;
     info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
     output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
@@ -183,7 +189,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         hand_over = signals.next() => {
             info!(hand_over, "shutting down");
             log::expect_shutdown();
-            let ended = shut_down(&node, &health, runs, hand_over, signals).await;
+            let ended = shut_down(&node, &health, (&drain, &connections), runs, hand_over, signals).await;
             let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
             ended
         }
@@ -192,7 +198,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         let _ = node.shutdown(false).await;
         let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
     }
-    drop(stop);
+    drain.stop();
     let _ = tokio::time::timeout(DRAIN, futures::future::join_all(servers)).await;
     access.audit().flush();
     result
@@ -233,34 +239,34 @@ async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> In
     }
 }
 
-/// Serves a port until the sender of `stopped` is dropped.
+/// Serves a port until `drain` ends it.
 fn start_server(
     (socket, port): (std::net::TcpListener, Port),
     (connections, limits): (&Arc<Connections>, &Arc<Limits>),
     monitor: &Arc<Monitor>,
     routes: Routes,
     config: &ServeConfig,
-    mut stopped: watch::Receiver<()>,
-) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, Failure> {
+    drain: Drain,
+) -> Result<JoinHandle<()>, Failure> {
     let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
     let socket = socket.map_err(|error| Failure::resource_limit("cannot use the socket", error))?;
     let incoming = Handshakes::new(monitor.access.clone(), limits.clone()).run(connections.clone().accept(socket));
     let grpc = Admission::new(monitor, limits.clone(), port, Shortcut::new(&monitor.node, monitor.etcd.get(), routes));
+    let grpc = Resumable::new(grpc, drain.clone(), monitor.etcd.get().cloned());
     let etcd = etcd::Pages::new(monitor, grpc.clone(), limits.clone(), config);
-    Ok(tokio::spawn(
-        Server::builder()
-            .accept_http1(true)
-            .tcp_nodelay(true)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES)
-            // Detects clients that vanish without closing their connection, and frees their resources.
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .serve_with_incoming_shutdown(Front { monitor: monitor.clone(), grpc, etcd }, incoming, async move {
-                stopped.changed().await.unwrap_or(())
-            }),
-    ))
+    let server = Server::builder()
+        .accept_http1(true)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES)
+        // Detects clients that vanish without closing their connection, and frees their resources.
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
+        // Cancelled calls never end a connection. They cannot pile up: the server takes all new calls after each turn of
+        // reading, and tokio bounds that turn.
+        .http2_max_pending_accept_reset_streams(Some(usize::MAX))
+        .http2_max_local_error_reset_streams(Some(usize::MAX));
+    Ok(tokio::spawn(drain.serve(server, Front { monitor: monitor.clone(), grpc, etcd }, incoming)))
 }
 
 /// Makes the local node a ready member of its cluster, and then monitors it.
@@ -342,6 +348,7 @@ impl LocalMember<'_> {
 async fn shut_down(
     node: &Node,
     health: &Health,
+    (drain, connections): (&Drain, &Connections),
     runs: Runs,
     hand_over: bool,
     signals: &mut ShutdownSignals,
@@ -349,8 +356,20 @@ async fn shut_down(
     // A backup must save its progress before the journal that it reads is closed.
     let _ = tokio::task::spawn_blocking(move || runs.end(BACKUP_LIMIT)).await;
     health.report(Some("this node is shutting down")).await;
+    let stop = async {
+        let has_successors = node.members().iter().filter(|member| member.voter).count() > 1;
+        let resigns = hand_over && node.leads() && has_successors;
+        if resigns {
+            node.resign(true).await;
+            // After this read the successor has its connections to this node, which the last calls of clients need.
+            let _ = tokio::time::timeout(SUCCESSOR_LIMIT, node.read(Consistency::Linearizable)).await;
+        }
+        drain.finish_calls(connections).await;
+        // A follower may have been elected meanwhile.
+        node.shutdown(hand_over && !resigns).await
+    };
     tokio::select! {
-        stopped = node.shutdown(hand_over) => {
+        stopped = stop => {
             stopped.map_err(|error| Failure::new("the node did not shut down cleanly", error, "it is safe to restart"))
         }
         _ = signals.next() => {

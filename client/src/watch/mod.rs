@@ -89,6 +89,10 @@ struct Connected {
     address: String,
     messages: WatchMessages,
     unpacker: Unpacker,
+    /// The newest term that the client knew when the stream last sent a message.
+    term: u64,
+    /// The node's last progress was old: it is cut off, or the cluster has no quorum.
+    lags: bool,
 }
 
 /// A stream of committed changes. Created by [`crate::Tree::watch`] or [`Client::watch_all`].
@@ -286,6 +290,13 @@ impl Watch {
                 }
             };
         }
+        if let Some(connected) = self.connected.as_mut().filter(|connected| connected.lags) {
+            // Without a quorum, no other node has anything newer.
+            if self.client.discovery.other_serves_reads(&connected.address).await {
+                return Err(lost(&connected.address, "it has lost contact with the cluster"));
+            }
+            connected.lags = false;
+        }
         if self.connected.is_none() {
             self.connect(failed).await?;
         }
@@ -302,8 +313,15 @@ impl Watch {
         let mut message = timeout(late, connected.messages.message()).await;
         if message.is_err() {
             start_diagnosis();
-            message = timeout(gap - late, connected.messages.message()).await;
+            message = tokio::select! {
+                biased;
+                message = timeout(gap - late, connected.messages.message()) => message,
+                () = discovery.gone_on_without(&connected.address, connected.term) => {
+                    return Err(StreamEnd::AttemptError(AttemptError::left_behind(&connected.address)));
+                }
+            };
         }
+        connected.term = discovery.elections.term();
         let message = match message {
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => return Err(lost(&connected.address, "the stream ended unexpectedly")),
@@ -328,6 +346,7 @@ impl Watch {
                 if progress.read_point.as_ref().is_some_and(|point| Duration::from_micros(point.age_micros) > STALE) {
                     start_diagnosis();
                 }
+                connected.lags = self.client.avoid_if_lagging(&connected.address, progress.read_point.as_ref());
                 self.cursor.progress(progress).map(Some)
             }
             Some(Event::End(end)) => return Err(self.ended(end)),
@@ -380,7 +399,8 @@ impl Watch {
             .unwrap_or_else(|_| Err(AttemptError::silent(&address, limit)));
         let messages = answered.map_err(StreamEnd::AttemptError)?;
         tracing::debug!(address, "watching");
-        self.connected = Some(Connected { address, messages, unpacker: Unpacker::default() });
+        let term = discovery.elections.term();
+        self.connected = Some(Connected { address, messages, unpacker: Unpacker::default(), term, lags: false });
         Ok(())
     }
 

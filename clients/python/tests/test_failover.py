@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from cluster import Cluster
 
-from calamus_client import Client, ReadError, op
+from calamus_client import Client, OutcomeUnknown, ReadError, op
+from calamus_client import _nodes as nodes
 
 WRITERS = 4
 
@@ -60,6 +61,25 @@ def test_a_write_to_a_node_that_is_known_to_be_dead_goes_to_another(cluster: Clu
             # This returns once a new leader has committed, long after the client's connection was closed.
             cluster.cli("put", tree, "k", "v", "--session", str(cluster.folder / f"{tree}.session"))
             assert db.txn(op.add(tree, "n", 1)).results[0].add.value == 1
+
+
+def test_a_write_is_not_sent_to_a_frozen_leader(cluster: Cluster, tree: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nodes, "FRESH_SECONDS", 600.0)
+    monkeypatch.setattr(nodes, "ALIVE_SECONDS", 0.0)
+    with Client(cluster.endpoints, timeout=60) as db, cluster.without(cluster.leader(), signal.SIGSTOP):
+        assert db.txn(op.add(tree, "n", 1)).results[0].add.value == 1
+
+
+def test_a_write_at_a_frozen_leader_is_unknown_after_the_election(
+    cluster: Cluster, tree: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nodes, "FRESH_SECONDS", 600.0)
+    monkeypatch.setattr(nodes, "ALIVE_SECONDS", 600.0)
+    leader = cluster.leader()
+    with Client(cluster.endpoints, timeout=60) as db, cluster.without(leader, signal.SIGSTOP):
+        with pytest.raises(OutcomeUnknown, match="another node leads now"):
+            db.put(tree, "k", "v")
+        assert db.txn(op.add(tree, "n", 1)).results[0].add.value == 1
 
 
 def test_a_scan_that_breaks_off_does_not_look_complete(cluster: Cluster, db: Client, tree: str) -> None:

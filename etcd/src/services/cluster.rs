@@ -77,7 +77,7 @@ impl Maintenance for Etcd {
             let reply = self.call(&permit, Command::Alarm(request)).await?;
             return Ok(Response::new(AlarmResponse { header: self.header(reply.revision), alarms: reply.alarms }));
         }
-        self.node().read(v1::Consistency::Linearizable).await.map_err(crate::status_of)?;
+        self.catch_up().await?;
         let mut alarms = self.alarms()?;
         alarms.retain(|alarm| request.alarm() == AlarmType::None || alarm.alarm == request.alarm);
         Ok(Response::new(AlarmResponse { header: self.local_header()?, alarms }))

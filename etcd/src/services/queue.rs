@@ -133,26 +133,38 @@ impl Etcd {
         // A contender that had its key before may own the lock through another call.
         let mut leave = Leave(existing.is_none().then(|| (self.clone(), permit.clone(), place.key.clone(), written)));
         loop {
-            let last_before = RangeRequest {
-                sort_order: SortOrder::Descend.into(),
-                max_create_revision: place.rev - 1,
-                ..first(&place.name, 0)
-            };
-            let look = self.if_created(&permit, &place, Operation::RequestRange(last_before));
-            let TxnResponse { header, mut responses, .. } = look.await?;
-            let Some(Done::ResponseRange(mut before)) = responses.pop().and_then(|done| done.response) else {
-                return Err(Status::unknown("mutex: session is expired"));
-            };
-            let Some(before) = before.kvs.pop() else {
-                leave.0 = None;
-                return Ok((place, header));
-            };
-            let from = header.unwrap_or_default().revision + 1;
-            let [before, own] = [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
-            // An end of either stream, by a compaction, is also a reason to look again.
-            let (mut before, mut own) = (pin!(before), pin!(own));
-            futures::future::select(before.next(), own.next()).await.factor_first().0.transpose()?;
+            match self.await_turn(&permit, &place).await {
+                Ok(Turn::Come(header)) => {
+                    leave.0 = None;
+                    return Ok((place, header));
+                }
+                Ok(Turn::LookAgain) => {}
+                // A contender keeps its place however long an election takes.
+                Err(status) if Refusal::TIMEOUT.is(&status) => {}
+                Err(status) => return Err(status),
+            }
         }
+    }
+
+    /// Returns at once if the contender is the first. Otherwise waits until that may have changed.
+    async fn await_turn(&self, permit: &Permit, place: &LeaderKey) -> Result<Turn, Status> {
+        let last_before = RangeRequest {
+            sort_order: SortOrder::Descend.into(),
+            max_create_revision: place.rev - 1,
+            ..first(&place.name, 0)
+        };
+        let look = self.if_created(permit, place, Operation::RequestRange(last_before));
+        let TxnResponse { header, mut responses, .. } = look.await?;
+        let Some(Done::ResponseRange(mut before)) = responses.pop().and_then(|done| done.response) else {
+            return Err(Status::unknown("mutex: session is expired"));
+        };
+        let Some(before) = before.kvs.pop() else { return Ok(Turn::Come(header)) };
+        let from = header.unwrap_or_default().revision + 1;
+        let [before, own] = [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
+        // An end of either stream, by a compaction, is also a reason to look again.
+        let (mut before, mut own) = (pin!(before), pin!(own));
+        futures::future::select(before.next(), own.next()).await.factor_first().0.transpose()?;
+        Ok(Turn::LookAgain)
     }
 
     /// Runs `then` if the key of `place` still is the one that was created at its revision.
@@ -169,6 +181,11 @@ impl Etcd {
             found => Ok(found?.kvs.pop()),
         }
     }
+}
+
+enum Turn {
+    Come(Option<ResponseHeader>),
+    LookAgain,
 }
 
 /// Takes a contender out of the queue if its call fails, or if its client leaves. It holds the key, and the revision that

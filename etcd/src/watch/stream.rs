@@ -168,7 +168,7 @@ impl WatchStream {
         let (span, revision) = (Span::new(&request.key, &request.range_end), self.revision().await?);
         let refusal = match self.permit.check(|rights| rights.reads(&span)) {
             _ if request.start_revision < 0 => Status::from(Refusal::COMPACTED).message().to_owned(),
-            Err(status) => reason_of(&status),
+            Err(status) => reason_of(&self.etcd.refusal_of_watcher(status)?),
             Ok(_) if request.key.len() + request.range_end.len() > MAX_SPAN_BYTES => {
                 reason_of(&Refusal::TOO_LARGE.into())
             }

@@ -38,6 +38,10 @@ use crate::types;
 
 /// HTTP/2 window size, in bytes. It keeps a 16 MiB transaction from waiting for many window updates.
 const WINDOW_BYTES: u32 = 4 << 20;
+/// The maximum of HTTP/2. `h2` ends a connection after a number of answers to cancelled calls that grows with this.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// The interval and timeout of pings. After a long partition, TCP would take as long again to resume a connection.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Sends transactions to the leader over a dedicated connection, so that they do not queue after frames.
 pub struct Forwarding {
@@ -108,7 +112,11 @@ impl Forwarding {
             let text = format!("the address {:?} of the leader {} is not usable: {error}", leader.address, leader.name);
             TxnError::not_committed(reason::UNREACHABLE, text)
         })?;
-        let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+        let endpoint = endpoint
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE);
         let client = peers::client_on(self.reach.dialer.connect_lazy(endpoint));
         *connection = Some((wanted.to_owned(), client.clone()));
         Ok(client)
@@ -169,11 +177,19 @@ fn never_sent(status: &Status) -> bool {
 const GRACE: Duration = Duration::from_millis(20);
 
 /// The term of the known leader, which may be this node.
-fn led(leadership: &Leadership) -> Option<Term> {
+pub(super) fn led(leadership: &Leadership) -> Option<Term> {
     match leadership {
         Leadership::Leading { term } => Some(*term),
         Leadership::Following { leader, .. } => leader.as_ref().map(|leader| leader.term),
         Leadership::Stopped { .. } => None,
+    }
+}
+
+/// Resolves once a later term than `term` has a leader. A node that shuts down waits for ever.
+pub(super) async fn superseded(mut leadership: watch::Receiver<Leadership>, term: Term) {
+    let is_later = |now: &Leadership| led(now).is_some_and(|newest| newest > term);
+    if leadership.wait_for(is_later).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 
@@ -182,16 +198,12 @@ fn led(leadership: &Leadership) -> Option<Term> {
 /// # Errors
 /// The error of `answer`, or *unknown* if the leader was superseded.
 pub(crate) async fn unless_superseded<T>(
-    mut leadership: watch::Receiver<Leadership>,
+    leadership: watch::Receiver<Leadership>,
     leader: &LeaderInfo,
     answer: impl Future<Output = Result<T, TxnError>>,
 ) -> Result<T, TxnError> {
     let superseded = async {
-        let later = |now: &Leadership| led(now).is_some_and(|term| term > leader.term);
-        if leadership.wait_for(later).await.is_err() {
-            // The node is shutting down. Let `answer` decide the outcome.
-            std::future::pending::<()>().await;
-        }
+        superseded(leadership, leader.term).await;
         tokio::time::sleep(GRACE).await;
     };
     tokio::select! {

@@ -17,6 +17,7 @@ pub mod reads;
 pub mod service;
 mod sessions;
 mod status;
+mod succession;
 
 #[cfg(test)]
 mod reads_test;
@@ -194,7 +195,7 @@ impl Node {
     }
 
     async fn find_leader_and_run(&self, request: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
-        match self.wait_for_leader().await {
+        match self.wait_for_live_leader().await? {
             Leadership::Leading { .. } => self.inner.merger.submit_as(request, None, system).await,
             Leadership::Following { leader: Some(leader), .. } => {
                 let answer = self.inner.forwarding.send(&leader, request, system);
@@ -458,13 +459,7 @@ impl Node {
     /// # Errors
     /// If the final checkpoint fails. The node is stopped regardless.
     pub async fn shutdown(&self, hand_over: bool) -> Result<(), NodeError> {
-        self.inner.merger.freeze(true);
-        if tokio::time::timeout(DRAIN, self.inner.merger.drained()).await.is_err() {
-            tracing::warn!("transactions are in flight without an outcome");
-        }
-        if hand_over {
-            self.hand_over().await;
-        }
+        self.resign(hand_over).await;
         self.inner.merger.stop().await;
         self.core().shutdown(SHUT_DOWN).await;
         // A stopped node must not appear to lead. The leadership task publishes `Stopped` without delay.

@@ -39,6 +39,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::forward::{led, superseded};
 use crate::consensus::{Consensus, ReadIndexError};
 use crate::error::{TxnError, reason};
 
@@ -164,7 +165,19 @@ impl Drop for Reads {
 fn begin(shared: &ReadQueue, consensus: &Arc<dyn Consensus>, waiters: Vec<Waiter>) -> BoxFuture<'static, RoundEnded> {
     shared.rounds.fetch_add(1, Ordering::Relaxed);
     let round = consensus.read_index(None);
-    Box::pin(async move { RoundEnded { result: round.await, waiters } })
+    let consensus = consensus.clone();
+    let leadership = consensus.leadership();
+    let term = led(&leadership.borrow());
+    Box::pin(async move {
+        let Some(term) = term else { return RoundEnded { result: round.await, waiters } };
+        let result = tokio::select! {
+            biased;
+            result = round => result,
+            // The old leader may be frozen. A later round is as good for these readers.
+            () = superseded(leadership, term) => consensus.read_index(None).await,
+        };
+        RoundEnded { result, waiters }
+    })
 }
 
 struct RoundEnded {

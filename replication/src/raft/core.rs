@@ -471,7 +471,7 @@ impl Core {
     }
 
     /// Asks the leader for a read index.
-    async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
+    pub(crate) async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
         let (to, limit) = (leader.raft_id, self.config.election_timeout.end);
         let unreachable = |why: &str| ReadIndexError::Unreachable { leader: leader.clone(), why: why.to_owned() };
         let questions = self.peers.questions(to).map_err(|error| unreachable(&error.to_string()))?;

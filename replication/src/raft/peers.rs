@@ -239,7 +239,8 @@ pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Ch
 /// The settings that all connections between nodes have in common.
 pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    Ok(endpoint.connect_timeout(connect_limit).tcp_nodelay(true))
+    // Each late answer to a cancelled call counts as such a reset, and must not end the other calls.
+    Ok(endpoint.connect_timeout(connect_limit).tcp_nodelay(true).http2_max_local_error_reset_streams(usize::MAX))
 }
 
 fn connect(dialer: &Dialer, address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {

@@ -9,6 +9,7 @@
 //! rights         whether a user's grants cover a key, a range or a transaction
 //! password       password verifiers and tokens
 //! sign_in        exchanges a password for a token
+//! hashers        the queue for hashing passwords
 //! throttle       slows down wrong passwords
 //! certificates   this node's files: loading, reloading, expiry
 //! audit          the audit log
@@ -37,6 +38,7 @@ pub mod calls;
 pub mod certificates;
 pub mod change;
 pub mod etcd;
+mod hashers;
 pub mod password;
 pub mod policy;
 pub mod rights;

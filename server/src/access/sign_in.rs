@@ -10,21 +10,15 @@ use calamus_disk::ids::ClusterId;
 use calamus_proto::v1::{SignInRequest, SignInResponse};
 use calamus_replication::error::{TxnError, reason};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::Access;
 use super::change::MAX_NAME_BYTES;
+use super::hashers::{Hashers, Issued, Turn};
 use super::password::{self, Claims, PASSWORD_BYTES, Verifier};
 use super::policy::Policy;
 use super::throttle::Throttle;
 use crate::peer::clock;
 
-/// Passwords that are hashed at once. Each takes a processor and 19 MiB.
-const HASHERS: usize = 2;
-/// Sign-ins that may wait for a hasher: a few seconds' work.
-const WAITING: usize = 256;
-/// One address, even with a right password, must not keep the others from signing in.
-const WAITING_BY_ADDRESS: usize = 16;
 /// The most checked tokens that are remembered. A check costs as much as a put.
 const KNOWN_TOKENS: usize = 20_000;
 /// A token is a signature, an expiry and a user's name, in hex.
@@ -39,9 +33,7 @@ pub struct Token {
 pub struct SignIns {
     cluster: ClusterId,
     lifetime: Duration,
-    hashers: Arc<Semaphore>,
-    /// The address of each password that waits or is being hashed.
-    waiting: Mutex<Vec<IpAddr>>,
+    hashers: Hashers,
     throttle: Mutex<Throttle>,
     known: Mutex<HashMap<Box<[u8]>, Arc<Token>>>,
     stand_in: Verifier,
@@ -49,8 +41,8 @@ pub struct SignIns {
 
 impl SignIns {
     pub fn new(cluster: ClusterId, lifetime: Duration) -> SignIns {
-        let (hashers, (waiting, throttle, known)) = (Arc::new(Semaphore::new(HASHERS)), Default::default());
-        SignIns { cluster, lifetime, hashers, waiting, throttle, known, stand_in: Verifier::matching_nothing() }
+        let (hashers, throttle, known) = Default::default();
+        SignIns { cluster, lifetime, hashers, throttle, known, stand_in: Verifier::matching_nothing() }
     }
 
     fn verifier<'a>(&'a self, policy: &'a Policy, name: &str) -> &'a Verifier {
@@ -61,38 +53,21 @@ impl SignIns {
         slow_down(self.throttle.lock().wait(name, from, Instant::now()))
     }
 
-    /// Runs `work` on a blocking thread, as one of the [`HASHERS`].
-    async fn hash<T: Send + 'static>(
-        &self,
-        from: IpAddr,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, TxnError> {
-        let busy = || TxnError::not_committed(reason::OVERLOADED, "too many sign-ins are waiting; try again shortly");
-        let _waiting = Waiting::enter(&self.waiting, from).ok_or_else(busy)?;
-        let hasher = self.hashers.clone().acquire_owned().await;
-        tokio::task::spawn_blocking(move || (work(), drop(hasher)).0).await.map_err(|_| busy())
-    }
-}
-
-/// A place in the queue for the hashers.
-struct Waiting<'a>(&'a Mutex<Vec<IpAddr>>, IpAddr);
-
-impl<'a> Waiting<'a> {
-    fn enter(queue: &'a Mutex<Vec<IpAddr>>, from: IpAddr) -> Option<Self> {
-        let mut all = queue.lock();
-        let has_room = all.len() < WAITING && all.iter().filter(|one| **one == from).count() < WAITING_BY_ADDRESS;
-        has_room.then(|| {
-            all.push(from);
-            Waiting(queue, from)
-        })
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let mut all = self.0.lock();
-        let at = all.iter().position(|one| *one == self.1).expect("it has entered");
-        all.swap_remove(at);
+    /// Returns a token if the password is right.
+    fn issue(&self, turn: &Turn, verifier: &Verifier, user: &str, password: &str) -> Option<SignInResponse> {
+        let lifetime_ms = self.lifetime.as_millis() as u64;
+        // With the key in it, a token is not shared across a change of the password.
+        let secret = [&verifier.public_key, password.as_bytes()].concat();
+        if let Some(Issued { token, expires_micros }) = turn.shared(user, &secret) {
+            let left_ms = expires_micros.saturating_sub(clock::now_micros()) / 1000;
+            if left_ms > lifetime_ms / 2 {
+                return Some(SignInResponse { token, lifetime_ms: left_ms });
+            }
+        }
+        let claims = Claims { user: user.to_owned(), expires_micros: clock::now_micros() + lifetime_ms * 1000 };
+        let token = verifier.sign_in(password, &claims, self.cluster)?;
+        turn.share(user, &secret, Issued { token: token.clone(), expires_micros: claims.expires_micros });
+        Some(SignInResponse { token, lifetime_ms })
     }
 }
 
@@ -121,22 +96,20 @@ impl Access {
         self.sign_ins.check_throttle(&user, from)?;
         let access = self.clone();
         // The failure is recorded here, so that it counts even if the caller has gone, and before the next guess begins.
-        let check = move || {
+        let check = move |turn: &Turn| {
             let (sign_ins, policy) = (&access.sign_ins, access.policy()?);
             sign_ins.check_throttle(&user, from)?;
-            let lifetime_ms = sign_ins.lifetime.as_millis() as u64;
-            let claims = Claims { user, expires_micros: clock::now_micros() + lifetime_ms * 1000 };
-            let token = sign_ins.verifier(&policy, &claims.user).sign_in(&password, &claims, sign_ins.cluster);
+            let response = sign_ins.issue(turn, sign_ins.verifier(&policy, &user), &user, &password);
             let mut throttle = sign_ins.throttle.lock();
-            let waived = throttle.wait_of_stranger(&claims.user, from, Instant::now());
-            throttle.record(&claims.user, from, token.is_some(), Instant::now());
-            match token {
-                Some(token) => Ok(SignInResponse { token, lifetime_ms }),
+            let waived = throttle.wait_of_stranger(&user, from, Instant::now());
+            throttle.record(&user, from, response.is_some(), Instant::now());
+            match response {
+                Some(response) => Ok(response),
                 // The answer must not show that the name is familiar here.
                 None => slow_down(waived).and(Err(wrong())),
             }
         };
-        self.sign_ins.hash(from, check).await?
+        self.sign_ins.hashers.run(from, check).await?
     }
 
     /// Prepares a new password for storing.
@@ -145,7 +118,7 @@ impl Access {
             let (least, most) = PASSWORD_BYTES.into_inner();
             return Err(TxnError::invalid(reason::BAD_OPERATION, format!("a password has {least} to {most} bytes")));
         }
-        self.sign_ins.hash(from, move || Verifier::of(&password)).await
+        self.sign_ins.hashers.run(from, move |_| Verifier::of(&password)).await
     }
 
     /// Prepares a password that comes through etcd's API, which has no least length. Also returns its bcrypt hash.
@@ -154,7 +127,7 @@ impl Access {
             let text = format!("a password has at most {} bytes", PASSWORD_BYTES.end());
             return Err(TxnError::invalid(reason::LAYER_REFUSED, text));
         }
-        self.sign_ins.hash(from, move || (Verifier::of(&password), password::bcrypt_of(&password))).await
+        self.sign_ins.hashers.run(from, move |_| (Verifier::of(&password), password::bcrypt_of(&password))).await
     }
 
     /// Returns a verifier for the password of an imported user, if it matches etcd's hash. [`Self::sign_in`] must follow,
@@ -167,9 +140,8 @@ impl Access {
     ) -> Result<Option<Verifier>, TxnError> {
         self.sign_ins.check_throttle(&request.user, from)?;
         let password = request.password.clone();
-        self.sign_ins
-            .hash(from, move || password::matches_bcrypt(&password, &bcrypt).then(|| Verifier::of(&password)))
-            .await
+        let check = move |_: &Turn| password::matches_bcrypt(&password, &bcrypt).then(|| Verifier::of(&password));
+        self.sign_ins.hashers.run(from, check).await
     }
 
     /// Checks the signature in the value of an `authorization` header. The caller checks the expiry and the key.

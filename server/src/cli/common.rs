@@ -110,15 +110,16 @@ fn not_connected(error: &ConnectError) -> Failure {
         }
         _ => "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT",
     };
-    Failure::new("the cluster is not reachable", error, next)
+    Failure::new("the cluster is not reachable", error, super::unreachable::advice(&error.to_string(), next))
 }
 
 /// Prints why the client is waiting, with advice for the operator.
 fn report_waiting(waiting: &Waiting) {
     let next = match waiting.reason {
-        WaitingReason::Unreachable => {
-            "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT; this command keeps waiting"
-        }
+        WaitingReason::Unreachable => super::unreachable::advice(
+            &waiting.message,
+            "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT; this command keeps waiting",
+        ),
         WaitingReason::NoQuorum => {
             "start the missing nodes (with --join, if all have new addresses); this command continues when enough of them are back"
         }

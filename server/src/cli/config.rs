@@ -137,6 +137,6 @@ fn failed(what: String, error: &Status) -> Failure {
         Code::Unimplemented => Failure::new(what, "this node runs version 0.1.0", "upgrade it"),
         _ if peer::is_refusal(error) => Failure::new(what, error.message(), CHECK_CREDENTIALS),
         _ if peer::may_pass(error) => Failure::new(what, error.message(), "name a running node with --node"),
-        _ => Failure::new(what, error.message(), ""),
+        _ => Failure::new(what, error.message(), super::unreachable::advice(error.message(), "")),
     }
 }

@@ -20,6 +20,7 @@ mod restore;
 mod serve;
 pub mod table;
 mod top;
+mod unreachable;
 mod watch;
 
 use std::process::ExitCode;

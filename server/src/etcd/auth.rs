@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use calamus_etcd::{Etcd, Refusal, Span, status_of};
+use calamus_etcd::{Etcd, Refusal, Span, status_of, through_failover};
 use calamus_proto::etcd::etcdserverpb::auth_server::Auth;
 use calamus_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
@@ -34,7 +34,8 @@ pub struct EtcdAuth {
 type Answer<T> = Result<Response<T>, Status>;
 
 async fn newest_policy(users: &AuthService) -> Result<Arc<Policy>, Status> {
-    users.node.read(Consistency::Linearizable).await.map_err(status_of)?;
+    through_failover(&users.node, || users.node.read(Consistency::Linearizable)).await?;
+    users.access.set_ready();
     users.access.policy().map_err(status_of)
 }
 
@@ -48,7 +49,8 @@ pub async fn change(
         let mut next = policy.stored().clone();
         edit(&policy, &mut next)?;
         let next = change::checked(next).map_err(|error| of_node_error(&error))?;
-        let done = users.node.system_txn(next.replace(policy.version())).await.map_err(status_of)?;
+        let replace = next.replace(policy.version());
+        let done = through_failover(&users.node, || users.node.system_txn(replace.clone())).await?;
         if done.guards_held {
             users.wait_for_members(done.txn_id).await;
             return Ok(());
@@ -143,6 +145,7 @@ impl Auth for EtcdAuth {
     }
 
     async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Answer<AuthenticateResponse> {
+        self.etcd.check_leader(request.metadata()).await?;
         let (visit, AuthenticateRequest { name, password }) = split(request);
         let (access, policy) = (&self.users.access, newest_policy(&self.users).await?);
         if !policy.guards_etcd()

@@ -39,6 +39,7 @@ use crate::services::auth::AuthService;
 use crate::services::bodies::RequestBody;
 use crate::services::cluster::ClusterService;
 use crate::services::limits::Limits;
+use crate::services::resume::Resumable;
 use crate::services::shortcut::Shortcut;
 use crate::services::status::of_node_error;
 
@@ -125,7 +126,7 @@ pub struct Pages {
 impl Pages {
     pub fn new(
         monitor: &Monitor,
-        grpc: Admission<Shortcut>,
+        grpc: Resumable<Admission<Shortcut>>,
         limits: Arc<Limits>,
         config: &ServeConfig,
     ) -> Option<Arc<Pages>> {
@@ -175,6 +176,10 @@ impl Host for NodeHost {
             return Ok(());
         }
         auth::change(&self.users, |_, stored| accounts::import(stored, &imported)).await
+    }
+
+    fn note_caught_up(&self) {
+        self.users.access.set_ready();
     }
 
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status> {

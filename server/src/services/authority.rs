@@ -1,132 +1,212 @@
-//! Lets etcd's Go client 3.4 connect, which sends a whole URL as the `:authority` of its maintenance calls.
+//! Serves a request whatever its `:authority` is.
 //!
-//! Go's server accepts `http://host:port` there, and the crate `h2` resets the stream. So the first request of a connection
-//! has its `://` replaced by `x--`, before `h2` reads it. Both have the same length, also in HPACK's Huffman code (RFC 7541,
-//! appendix B), so no frame and no table changes its size. Later requests refer to the mended entry of the table.
-//! gRPC makes no use of the authority.
+//! gRPC makes no use of that header, and Go's server takes any value. So clients send URLs, lists of addresses and
+//! other texts there. The crate `h2` resets the stream of such a request before a service sees it, and has no setting
+//! against that. This module therefore reads a connection's frames before `h2` does, and lets [`super::hpack`] leave
+//! the header out. All other frames pass unchanged, and so does HTTP/1.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::io;
+
+use tokio::io::ReadBuf;
+
+use super::hpack::{Blocks, MAX_BLOCK_BYTES, Malformed};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS: u8 = 1;
-/// The flags PADDED and PRIORITY, which that client never sets.
-const SHIFTING_FLAGS: u8 = 0x28;
-/// `:authority` in the static table.
-const AUTHORITY: usize = 1;
+/// The most frames of one header block. `h2` allows fewer.
+const MAX_BLOCK_FRAMES: usize = 32;
 
-/// Huffman codes, with their lengths in bits.
-const HTTP: (u64, u32) = (0x274A6B, 22);
-const HTTPS: (u64, u32) = (HTTP.0 << 5 | 0x08, 27);
-const SEPARATOR: u64 = 0x5C << 12 | 0x18 << 6 | 0x18;
-const REPLACEMENT: u64 = 0x79 << 12 | 0x16 << 6 | 0x16;
-const SEPARATOR_BITS: u32 = 19;
+/// Kinds of frames.
+const HEADERS: u8 = 0x1;
+const CONTINUATION: u8 = 0x9;
 
-/// How far a connection has come. It gives up if a read ends within the first request's headers.
+/// Flags of HEADERS.
+const END_STREAM: u8 = 0x1;
+const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+
+/// Filters the bytes that one connection receives.
 #[derive(Default)]
-pub enum Mender {
+pub struct Mender {
+    frames: Frames,
+    /// Received bytes that end within a frame's header or within a header block.
+    held: Vec<u8>,
+    /// Filtered bytes that the server has yet to read.
+    ready: VecDeque<u8>,
+}
+
+impl Mender {
+    /// Takes the bytes of each read, in order. Returns how many of them the server may read where they are. The rest
+    /// follows through [`Self::take_ready`], which must have nothing left before the next call.
+    pub fn mend(&mut self, received: &[u8]) -> io::Result<usize> {
+        let continues_held = !self.held.is_empty();
+        if continues_held {
+            self.held.extend_from_slice(received);
+        }
+        let mut rest = if continues_held { &self.held[..] } else { received };
+        let mut in_place = 0;
+        while !rest.is_empty() {
+            let step = self.frames.next(rest).map_err(|Malformed| {
+                io::Error::new(io::ErrorKind::InvalidData, "a header block is malformed or too large")
+            })?;
+            let Some(Step { bytes, replacement }) = step else { break };
+            match replacement {
+                Some(frame) => self.ready.extend(&frame),
+                None if continues_held || !self.ready.is_empty() => self.ready.extend(&rest[..bytes]),
+                None => in_place += bytes,
+            }
+            rest = &rest[bytes..];
+        }
+        if !continues_held || rest.len() < self.held.len() {
+            self.held = rest.to_vec();
+        }
+        Ok(in_place)
+    }
+
+    /// Moves filtered bytes into `buffer`. Returns `false` if there are none.
+    pub fn take_ready(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
+        if self.ready.is_empty() {
+            return false;
+        }
+        let first = self.ready.as_slices().0;
+        let count = first.len().min(buffer.remaining());
+        buffer.put_slice(&first[..count]);
+        self.ready.drain(..count);
+        if self.ready.is_empty() {
+            // An idle connection keeps no buffer.
+            self.ready = VecDeque::new();
+        }
+        true
+    }
+}
+
+/// What happens to the next bytes.
+struct Step {
+    bytes: usize,
+    replacement: Option<Vec<u8>>,
+}
+
+impl Step {
+    fn pass(bytes: usize) -> Option<Step> {
+        Some(Step { bytes, replacement: None })
+    }
+}
+
+#[derive(Default)]
+enum Position {
     #[default]
     AtStart,
     /// The next frame begins after so many bytes.
     Before(usize),
-    Done,
+    NotHttp2,
 }
 
-impl Mender {
-    /// Takes the bytes of each read, in order.
-    pub fn mend(&mut self, bytes: &mut [u8]) {
-        let mut at = match *self {
-            Mender::AtStart if PREFACE.starts_with(&bytes[..bytes.len().min(PREFACE.len())]) => PREFACE.len(),
-            Mender::Before(at) => at,
-            _ => return *self = Mender::Done,
-        };
-        while let Some(&[high, middle, low, kind, flags, ..]) = bytes.get(at..at + FRAME_HEADER_BYTES) {
-            let start = at + FRAME_HEADER_BYTES;
-            at = start + u32::from_be_bytes([0, high, middle, low]) as usize;
-            if kind == HEADERS {
-                bytes.get_mut(start..at).filter(|_| flags & SHIFTING_FLAGS == 0).and_then(mend_block);
-                return *self = Mender::Done;
+#[derive(Default)]
+struct Frames {
+    position: Position,
+    blocks: Blocks,
+}
+
+impl Frames {
+    /// Decides about the first of `bytes`. Returns `None` if that needs more of them.
+    fn next(&mut self, bytes: &[u8]) -> Result<Option<Step>, Malformed> {
+        let unchanged = match self.position {
+            Position::AtStart if bytes.starts_with(PREFACE) => PREFACE.len(),
+            Position::AtStart if PREFACE.starts_with(bytes) => return Ok(None),
+            Position::AtStart | Position::NotHttp2 => {
+                self.position = Position::NotHttp2;
+                return Ok(Step::pass(bytes.len()));
             }
-        }
-        *self = at.checked_sub(bytes.len()).map_or(Mender::Done, Mender::Before);
+            Position::Before(0) => match Head::parse(bytes) {
+                None => return Ok(None),
+                Some(head) if head.kind == HEADERS => return self.header_block(&head, bytes),
+                Some(head) => FRAME_HEADER_BYTES + head.payload_bytes,
+            },
+            Position::Before(remaining) => remaining,
+        };
+        let passing = unchanged.min(bytes.len());
+        self.position = Position::Before(unchanged - passing);
+        Ok(Step::pass(passing))
+    }
+
+    /// `bytes` begin with the frame of `first`.
+    fn header_block(&mut self, first: &Head, bytes: &[u8]) -> Result<Option<Step>, Malformed> {
+        let Some(length) = length_of_block_frames(first, bytes)? else { return Ok(None) };
+        let block = block_in(first, &bytes[..length])?;
+        let replacement = self.blocks.read(&block)?.map(|block| {
+            let flags = first.flags & END_STREAM | END_HEADERS;
+            Head { payload_bytes: block.len(), kind: HEADERS, flags, stream: first.stream }.frame_with(&block)
+        });
+        Ok(Some(Step { bytes: length, replacement }))
     }
 }
 
-/// Looks through the leading fields. It stops at the first with a literal name or a long value, which follow the authority.
-fn mend_block(mut block: &mut [u8]) -> Option<()> {
-    loop {
-        let (&mut first, rest) = block.split_first_mut()?;
-        let name = match first {
-            // An indexed field, or a short update of the table's size.
-            0x80..=0xFE | 0x20..=0x3E => {
-                block = rest;
-                continue;
-            }
-            0x41..=0x7E => first & 0x3F,
-            0x01..=0x0E | 0x11..=0x1E => first & 0x0F,
-            _ => return None,
-        };
-        let (&mut length, rest) = rest.split_first_mut().filter(|(length, _)| **length & 0x7F != 0x7F)?;
-        let (value, rest) = rest.split_at_mut_checked(usize::from(length & 0x7F))?;
-        match (usize::from(name), length & 0x80 != 0) {
-            (AUTHORITY, true) => return mend_coded(value),
-            (AUTHORITY, false) => return mend_plain(value),
-            _ => block = rest,
+/// The length of a HEADERS frame with its continuations, or `None` if `bytes` end before them.
+fn length_of_block_frames(first: &Head, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
+    let mut length = 0;
+    for number in 0..MAX_BLOCK_FRAMES {
+        let Some(head) = Head::parse(&bytes[length..]) else { return Ok(None) };
+        let belongs = number == 0 || head.kind == CONTINUATION && head.stream == first.stream;
+        length += FRAME_HEADER_BYTES + head.payload_bytes;
+        if !belongs || length > MAX_BLOCK_BYTES {
+            return Err(Malformed);
+        }
+        if length > bytes.len() {
+            return Ok(None);
+        }
+        if head.flags & END_HEADERS != 0 {
+            return Ok(Some(length));
         }
     }
+    Err(Malformed)
 }
 
-fn mend_plain(value: &mut [u8]) -> Option<()> {
-    let end = [&b"http://"[..], b"https://"].into_iter().find(|scheme| value.starts_with(scheme))?.len();
-    value[end - 3..end].copy_from_slice(b"x--");
-    Some(())
+/// Joins the header block in a HEADERS frame and its continuations.
+fn block_in<'a>(first: &Head, frames: &'a [u8]) -> Result<Cow<'a, [u8]>, Malformed> {
+    let (mut payload, mut rest) = frames[FRAME_HEADER_BYTES..].split_at(first.payload_bytes);
+    if first.flags & PADDED != 0 {
+        let padding_bytes = *payload.split_off_first().ok_or(Malformed)?;
+        let end = payload.len().checked_sub(padding_bytes.into()).ok_or(Malformed)?;
+        payload = &payload[..end];
+    }
+    if first.flags & PRIORITY != 0 {
+        payload = payload.get(PRIORITY_BYTES..).ok_or(Malformed)?;
+    }
+    let mut block = Cow::Borrowed(payload);
+    while let Some(head) = Head::parse(rest) {
+        (payload, rest) = rest[FRAME_HEADER_BYTES..].split_at(head.payload_bytes);
+        block.to_mut().extend_from_slice(payload);
+    }
+    Ok(block)
 }
 
-fn mend_coded(value: &mut [u8]) -> Option<()> {
-    let start = value.first_chunk_mut::<8>()?;
-    let (bits, after) = (u64::from_be_bytes(*start), |scheme_bits| 64 - scheme_bits - SEPARATOR_BITS);
-    let begins = |(code, length): &(u64, u32)| bits >> after(*length) == code << SEPARATOR_BITS | SEPARATOR;
-    let (_, length) = [HTTP, HTTPS].into_iter().find(begins)?;
-    *start = (bits ^ (SEPARATOR ^ REPLACEMENT) << after(length)).to_be_bytes();
-    Some(())
+/// The header of a frame (RFC 9113, section 4.1).
+struct Head {
+    payload_bytes: usize,
+    kind: u8,
+    flags: u8,
+    stream: u32,
+}
+
+impl Head {
+    fn parse(bytes: &[u8]) -> Option<Head> {
+        let &[high, middle, low, kind, flags, stream @ ..] = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+        // The highest bit is reserved.
+        let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+        Some(Head { payload_bytes, kind, flags, stream })
+    }
+
+    fn frame_with(&self, payload: &[u8]) -> Vec<u8> {
+        let length = (self.payload_bytes as u32).to_be_bytes();
+        [&length[1..], &[self.kind, self.flags], &self.stream.to_be_bytes(), payload].concat()
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A connection's start: settings, then a request with `:method`, `:scheme`, a short `:path` and this authority.
-    fn connection(authority: &[u8], is_coded: bool) -> Vec<u8> {
-        let block =
-            [&[0x83, 0x86, 0x44, 1, b'/', 0x41, authority.len() as u8 | u8::from(is_coded) << 7], authority].concat();
-        [PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0], &[0, 0, block.len() as u8, HEADERS, 4, 0, 0, 0, 1], &block].concat()
-    }
-
-    fn mended(mut bytes: Vec<u8>, first_read: usize) -> Vec<u8> {
-        let (mut mender, (first, second)) = (Mender::default(), bytes.split_at_mut(first_read));
-        mender.mend(first);
-        mender.mend(second);
-        bytes
-    }
-
-    #[test]
-    fn only_a_scheme_in_the_authority_changes() {
-        // `https://www.example.com` from RFC 7541, C.6.1, and `httpsx--www.example.com`.
-        let coded = hex::decode("9d29ad171863c78f0b97c8e9ae82ae43d3").unwrap();
-        let expected = hex::decode("9d29ad1e565bc78f0b97c8e9ae82ae43d3").unwrap();
-        for first_read in [1, PREFACE.len(), PREFACE.len() + FRAME_HEADER_BYTES] {
-            assert_eq!(mended(connection(&coded, true), first_read), connection(&expected, true));
-            assert_eq!(mended(connection(b"http://a:1", false), first_read), connection(b"httpx--a:1", false));
-            assert_eq!(mended(connection(b"httpd:1", false), first_read), connection(b"httpd:1", false));
-        }
-    }
-
-    #[test]
-    fn no_bytes_make_it_panic() {
-        let whole = connection(b"http://a:1", false);
-        for (place, byte) in (0..whole.len()).flat_map(|place| (0..=255).map(move |byte| (place, byte))) {
-            let mut bytes = whole.clone();
-            bytes[place] = byte;
-            let changed = bytes.iter().zip(mended(bytes.clone(), place / 2)).filter(|(old, new)| *old != new).count();
-            assert!(changed <= 4, "byte {place} as {byte}");
-        }
-    }
-}
+#[path = "authority_test.rs"]
+mod authority_test;

@@ -62,12 +62,25 @@ macro_rules! on_leader {
                 forwarded.metadata_mut().insert(CLUSTER_METADATA, cluster.parse().expect("hex digits are ASCII"));
                 let timed_out =
                     |_| Err(Status::deadline_exceeded(format!("no answer in {} s", FORWARD_TIMEOUT.as_secs())));
-                let response = tokio::time::timeout(FORWARD_TIMEOUT, client.$call(forwarded)).await;
+                let response = tokio::select! {
+                    response = tokio::time::timeout(FORWARD_TIMEOUT, client.$call(forwarded)) => response,
+                    status = replaced(&$self.node, &leader) => return Err(status),
+                };
                 response.unwrap_or_else(timed_out).map_err(|error| forward_failed(&leader.address, error))
             }
             Err(error) => Err(of_node_error(&error)),
         }
     }};
+}
+
+/// Resolves to the error of a forwarded call whose leader was replaced, and still does not answer.
+async fn replaced(node: &Node, leader: &calamus_replication::LeaderInfo) -> Status {
+    // The call itself may have moved the leadership, and is then answered soon after.
+    const GRACE: Duration = Duration::from_secs(2);
+    node.superseded(leader.term).await;
+    tokio::time::sleep(GRACE).await;
+    let text = format!("{} has not answered, and another node leads now; the change may have been made", leader.name);
+    of_txn_error(&TxnError::unknown(reason::LEADER_LOST, text))
 }
 
 /// The caller of a membership call, whose request is its subject in the audit log.

@@ -252,6 +252,10 @@ impl Connection {
             && !self.closing.load(Ordering::Relaxed)
     }
 
+    pub fn has_calls(&self) -> bool {
+        self.requests.load(Ordering::Acquire) > 0
+    }
+
     /// Makes the socket's reader see the end of the stream.
     fn close(&self) {
         self.closing.store(true, Ordering::Release);

@@ -1,6 +1,6 @@
 //! The gRPC services of a node, all served on one port.
 //!
-//! A connection passes `connections.rs` and `handshake.rs`. A request passes `crate::web` and `admission.rs`, then `shortcut.rs` (for `Kv`)
+//! A connection passes `connections.rs`, `handshake.rs` and `drain.rs`. A request passes `crate::web`, `resume.rs` and `admission.rs`, then `shortcut.rs` (for `Kv`)
 //! or the router, and then the file of its service, which calls [`Node`]. [`status`] converts errors.
 //!
 //! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Values`, `Leases`, `Watch` and `Backup` to 4 MiB. The transport
@@ -30,9 +30,11 @@ mod backup;
 pub(crate) mod bodies;
 pub(crate) mod cluster;
 pub(crate) mod connections;
+pub(crate) mod drain;
 mod get;
 pub(crate) mod handshake;
 mod health;
+mod hpack;
 mod kv;
 mod leases;
 pub(crate) mod limits;
@@ -40,6 +42,7 @@ mod monitor;
 mod permitted;
 mod ranges;
 mod read_pool;
+pub(crate) mod resume;
 mod scan;
 mod seed_stream;
 pub(crate) mod shortcut;

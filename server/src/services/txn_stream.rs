@@ -27,6 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Status, Streaming};
 
+use super::drain::{Drain, shutting_down};
 use super::limits::{HeldAnswer, Ticket};
 use super::{get, permitted, status};
 use crate::access::Caller;
@@ -45,7 +46,7 @@ const YIELD_EVERY: usize = 128;
 /// Starts the task that serves a stream, and returns its answers.
 pub fn start(node: Node, request: Request<Streaming<TxnStreamRequest>>) -> BoxStream<TxnStreamResponse> {
     let (ticket, meter) = (request.extensions().get().cloned(), request.extensions().get().cloned());
-    let owner = StreamOwner { caller: Caller::of(&request), ticket, meter };
+    let owner = StreamOwner { caller: Caller::of(&request), ticket, meter, drain: request.extensions().get().cloned() };
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         tokio::select! {
@@ -65,6 +66,7 @@ struct StreamOwner {
     caller: Caller,
     ticket: Option<Arc<Ticket>>,
     meter: Option<StreamMeter>,
+    drain: Option<Drain>,
 }
 
 async fn serve(
@@ -144,7 +146,7 @@ struct FinishedCall<'a> {
 
 async fn run<'a>(
     node: &Node,
-    StreamOwner { caller, ticket, meter }: &StreamOwner,
+    StreamOwner { caller, ticket, meter, drain }: &StreamOwner,
     WaitingCall { call, bytes, arrived, refusal }: WaitingCall,
     slots: usize,
     large_values: &'a Semaphore,
@@ -155,6 +157,8 @@ async fn run<'a>(
     let admitted = refusal.map_or_else(|| caller.check_token_time(), |error| Err(Arc::unwrap_or_clone(error)));
     let result = match admitted.map(|()| call.request) {
         Err(refusal) => Err(refusal),
+        // The client then closes the stream.
+        Ok(_) if drain.as_ref().is_some_and(Drain::has_begun) => Err(shutting_down()),
         Ok(Some(stream_call::Request::Txn(txn))) => {
             permitted::txn(node, caller, txn).await.map(stream_answer::Result::Txn)
         }

@@ -9,6 +9,7 @@ mod dev;
 mod drill;
 mod dump;
 mod etcd;
+mod failover;
 mod lock;
 mod machine;
 mod manual;

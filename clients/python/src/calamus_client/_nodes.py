@@ -5,7 +5,7 @@ import threading
 import time
 import weakref
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, TypeVar
 
 import grpc
@@ -24,6 +24,14 @@ PROBE_SECONDS = 3.0
 GRACE_SECONDS = 0.2
 # How long a choice of node lasts. A follower only costs latency, because it forwards calls.
 FRESH_SECONDS = 5.0
+# How long an answer counts as a sign of life. No election for a frozen leader ends sooner.
+ALIVE_SECONDS = 1.0
+# How long a call runs before the client looks for a new leader, and how long between two looks.
+LOOK_AFTER_SECONDS, LOOK_EVERY_SECONDS = 1.0, 0.25
+# A node that works reports its status within this time.
+STATUS_SECONDS = 0.5
+# A node that works learns of an election within this time.
+NEWS_SECONDS = 0.1
 
 OPTIONS = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -89,6 +97,10 @@ class Nodes:
         self._seeds, self._tls, self._account = seeds, tls, account
         self._members: list[str] = []
         self._cluster_id = ""
+        # The newest term that is known to have a leader.
+        self._term = 0
+        # For each node, the time until which its last answer counts as a sign of life.
+        self._alive: dict[str, float] = {}
         self._channels: dict[str, grpc.Channel] = {}
         self._closed = False
         self._lock = threading.Lock()
@@ -106,9 +118,22 @@ class Nodes:
         return list(dict.fromkeys(self._members + self._seeds))
 
     def call(self, node: str, method: str, request: Message, response: type[M], end: float) -> M:
-        metadata = self._metadata(end)
+        """Stops waiting, with an unknown outcome, once the cluster has gone on without the node."""
+        metadata, term = self._metadata(end), self._term
         with self._attempt(node) as channel:
-            return _unary(channel, method, response)(request, timeout=left(end), metadata=metadata)
+            call = _unary(channel, method, response).future(request, timeout=left(end), metadata=metadata)
+            try:
+                patience = LOOK_AFTER_SECONDS
+                while not _ends_within(call, patience):
+                    patience = LOOK_EVERY_SECONDS
+                    if self._has_gone_on_without(node, term, end) and not call.done():
+                        message = f"{node} has not answered, and another node leads now"
+                        raise Failure("leader_lost", message, node, sent=True, unknown=True)
+                answer = call.result()
+            finally:
+                call.cancel()
+        self._note_answer(node)
+        return answer
 
     def stream(self, node: str, method: str, request: Message, response: type[M], end: float) -> Stream[M]:
         """`end` limits only the sign-in."""
@@ -132,6 +157,49 @@ class Nodes:
                     node = self._search(avoid, end)
                     self._choice = (node, time.monotonic() + FRESH_SECONDS)
         return node
+
+    def pick_alive(self, avoid: Collection[str], end: float) -> str:
+        """As `pick`, but the node has just answered. A write that is sent to a frozen node has an unknown outcome."""
+        node = self.pick(avoid, end)
+        if left(self._alive.get(node, 0.0)) or self._statuses([node], end):
+            return node
+        self._choice = (node, 0.0)
+        return self.pick(avoid, end)
+
+    def _note_answer(self, node: str) -> None:
+        self._alive[node] = time.monotonic() + ALIVE_SECONDS
+
+    def _note_status(self, node: str, status: NodeStatus) -> None:
+        self._note_answer(node)
+        if status.leader_address and self._cluster_id in ("", status.cluster_id):
+            self._term = max(self._term, status.term)
+
+    def _has_gone_on_without(self, node: str, term: int, end: float) -> bool:
+        """Whether another node was elected after `term`, and `node` is silent or does not know of that."""
+        others = self._statuses([other for other in self.addresses() if other != node], end)
+        later = [status.term for status in others if status.term > term and status.leader_address not in ("", node)]
+        if not later:
+            return False
+        time.sleep(NEWS_SECONDS)
+        began = time.monotonic()
+        if own := self._statuses([node], end):
+            return own[0].term < max(later)
+        # A node that refuses the call at once may still be finishing its earlier ones.
+        return time.monotonic() - began > STATUS_SECONDS / 2
+
+    def _statuses(self, nodes: list[str], end: float) -> list[NodeStatus]:
+        """The statuses of those nodes that answer quickly. It raises nothing, so it cannot hide a call's outcome."""
+        end = min(end, time.monotonic() + STATUS_SECONDS)
+        calls: dict[str, grpc.Future[StatusResponse]] = {}
+        statuses: list[NodeStatus] = []
+        with suppress(Failure):
+            for node in nodes:
+                calls[node] = self._status(node, end)
+        for node, call in calls.items():
+            with suppress(Failure), self._attempt(node):
+                statuses.append(call.result().node)
+                self._note_status(node, statuses[-1])
+        return statuses
 
     def _search(self, avoid: Collection[str], end: float) -> str:
         is_first = not self._cluster_id
@@ -183,6 +251,7 @@ class Nodes:
                 failures.append(failure)
             else:
                 answers += 1
+                self._note_status(node, status)
                 if node not in avoid:
                     patience = GRACE_SECONDS
                 elif patience is None:
@@ -268,6 +337,14 @@ def _encode(message: Message) -> bytes:
 
 def _unary(channel: grpc.Channel, method: str, response: type[M]) -> "grpc.UnaryUnaryMultiCallable[Any, M]":
     return channel.unary_unary(f"/calamus.v1.{method}", _encode, response.FromString)
+
+
+def _ends_within(call: "grpc.Future[M]", seconds: float) -> bool:
+    try:
+        call.exception(timeout=seconds)
+    except grpc.FutureTimeoutError:
+        return False
+    return True
 
 
 def _fresh(held: tuple[str, float]) -> str:

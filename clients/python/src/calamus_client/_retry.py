@@ -34,9 +34,10 @@ class Tries:
 
     def run(self, attempt: Callable[[str, float], T]) -> T:
         """Calls `attempt` with a node and a deadline until it succeeds. Raises the last `Failure`."""
+        pick = self._nodes.pick if self._repeat_unknown else self._nodes.pick_alive
         while True:
             try:
-                node = self._nodes.pick(self.avoid, self.end)
+                node = pick(self.avoid, self.end)
                 return attempt(node, min(self.end, time.monotonic() + self._limit))
             except Failure as failure:
                 self.back_off(failure)

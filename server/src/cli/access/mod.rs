@@ -156,7 +156,10 @@ async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Fai
                 return print(text + "\n", Exit::Done);
             }
             Err(error) if peer::may_pass(&error) => why.push(error.message().to_owned()),
-            Err(error) => return Err(Failure::new("cannot sign in", error.message(), CHECK_CREDENTIALS)),
+            Err(error) => {
+                let next = super::unreachable::advice(error.message(), CHECK_CREDENTIALS);
+                return Err(Failure::new("cannot sign in", error.message(), next));
+            }
         }
     }
     Err(Failure::new("cannot sign in", why.join("; "), "name a running node with --endpoints HOST:PORT"))

@@ -45,7 +45,9 @@ pub(in crate::cli) fn failed(client: &ClientArgs, error: &Status) -> Failure {
         return refused(client, error);
     }
     client.tell(&json!({ "error": "unreachable", "message": error.message() }));
-    Failure::new("cannot get the status of the cluster", error.message(), unreachable_advice(client))
+    let usual = unreachable_advice(client);
+    let next = crate::cli::unreachable::advice(error.message(), &usual);
+    Failure::new("cannot get the status of the cluster", error.message(), next)
 }
 
 /// Reports that the credentials do not give the status.
