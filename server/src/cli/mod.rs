@@ -23,6 +23,7 @@ mod serve;
 pub mod table;
 mod top;
 mod unnamed_file;
+mod unreachable;
 mod watch;
 
 use std::process::ExitCode;

@@ -22,7 +22,6 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use super::authority::Mender;
 use super::connections::{Connection, Connections, Socket};
 use super::failed_handshakes;
 use super::limits::{Limits, Place, Usage};
@@ -119,7 +118,7 @@ impl Handshakes {
             connection.origin.set(Origin { address, proof, usage: place.usage.clone(), is_surplus: place.is_surplus });
         // The files may have changed on another thread since the check.
         cut_if_distrusted(&connection);
-        Ok(Greeted { transport, mender: Mender::default(), greeting, connection, _place: place })
+        Ok(Greeted { transport, greeting, connection, _place: place })
     }
 
     /// Returns the connection and, if it has TLS, the certificates that the client has presented.
@@ -230,7 +229,6 @@ pub struct Greeted {
     transport: Box<dyn Transport>,
     /// Bytes that were read, and that the server has yet to read.
     greeting: Vec<u8>,
-    mender: Mender,
     connection: Arc<Connection>,
     _place: Place,
 }
@@ -245,14 +243,12 @@ impl Connected for Greeted {
 
 impl AsyncRead for Greeted {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
         if self.greeting.is_empty() {
             std::task::ready!(Pin::new(&mut self.transport).poll_read(cx, buffer))?;
         } else {
             let count = self.greeting.len().min(buffer.remaining());
             buffer.put_slice(self.greeting.drain(..count).as_slice());
         }
-        self.mender.mend(&mut buffer.filled_mut()[before..]);
         Poll::Ready(Ok(()))
     }
 }

@@ -28,6 +28,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
+use super::drain::{Drain, shutting_down};
 use super::limits::Ticket;
 use super::{get, kv, status};
 use crate::access::Caller;
@@ -49,7 +50,8 @@ pub fn start(
     request: Request<Streaming<TxnStreamRequest>>,
 ) -> ReceiverStream<Result<TxnStreamResponse, Status>> {
     let (ticket, meter) = (request.extensions().get().cloned(), request.extensions().get().cloned());
-    let owner = StreamOwner { caller: Caller::of(&request), account: Account::of(&request), ticket, meter };
+    let drain = request.extensions().get().cloned();
+    let owner = StreamOwner { caller: Caller::of(&request), account: Account::of(&request), ticket, meter, drain };
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         tokio::select! {
@@ -70,6 +72,7 @@ struct StreamOwner {
     account: Account,
     ticket: Option<Arc<Ticket>>,
     meter: Option<StreamMeter>,
+    drain: Option<Drain>,
 }
 
 async fn serve(
@@ -154,7 +157,7 @@ struct FinishedCall<'a> {
 
 async fn run<'a>(
     node: &Node,
-    StreamOwner { caller, account, meter, .. }: &StreamOwner,
+    StreamOwner { caller, account, meter, drain, .. }: &StreamOwner,
     WaitingCall { call, bytes, arrived, refusal, memory }: WaitingCall,
     slots: usize,
     large_values: &'a Semaphore,
@@ -164,6 +167,8 @@ async fn run<'a>(
     let admitted = refusal.map_or_else(|| caller.check_token_time(), |error| Err(Arc::unwrap_or_clone(error)));
     let result = match admitted.map(|()| call.request) {
         Err(refusal) => Err(refusal),
+        // The client then closes the stream.
+        Ok(_) if drain.as_ref().is_some_and(Drain::has_begun) => Err(shutting_down()),
         Ok(Some(stream_call::Request::Txn(txn))) => {
             kv::run_txn(node, caller, account, txn).await.map(stream_answer::Result::Txn)
         }

@@ -11,6 +11,7 @@ mod drill;
 mod dump;
 mod etcd;
 mod etcd_serve;
+mod failover;
 mod lock;
 mod lock_children;
 mod machine;
