@@ -1,12 +1,15 @@
 //! TLS, access control, limits and encrypted backups.
 
+mod answers;
 mod backups;
 mod commands;
 mod etcd;
+mod etcd_flags;
 mod files;
 mod leases;
 mod limits;
 mod pages;
+mod restarts;
 mod rights;
 mod walk;
 
