@@ -170,7 +170,7 @@ impl Space {
             available if available < mark(options.high_bytes) => SpaceLevel::NoGrowth,
             _ => SpaceLevel::Normal,
         };
-        self.growth_bytes = self.room_bytes().saturating_sub(mark(options.high_bytes).max(largest_bytes));
+        self.growth_bytes = self.room_bytes().saturating_sub(mark(options.high_bytes).max(frame_bytes));
         self
     }
 }

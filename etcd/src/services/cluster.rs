@@ -8,7 +8,7 @@ use calamus_proto::etcd::etcdserverpb::{
     DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
     SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
-use calamus_proto::v1::{self, Privilege, TransferRequest};
+use calamus_proto::v1::{Privilege, TransferRequest};
 use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};

@@ -44,7 +44,12 @@ pub(super) const ENTRY_OVERHEAD_BYTES: usize = 64;
 pub type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
 /// Opens a snapshot and starts a scan that copies chunks as fast as the client consumes them.
-pub async fn start(node: &Node, account: &Account, request: ScanRequest, values: Option<ValueScan>) -> Result<ScanStream, TxnError> {
+pub async fn start(
+    node: &Node,
+    account: &Account,
+    request: ScanRequest,
+    values: Option<ValueScan>,
+) -> Result<ScanStream, TxnError> {
     let consistency = consistency(request.consistency)?;
     check_tree_name(&request.tree)?;
     let seen = request.at_least.unwrap_or_default();
