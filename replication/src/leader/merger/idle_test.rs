@@ -125,7 +125,9 @@ async fn marks_are_dropped_after_a_leader_that_does_not_keep_them() {
     let id = rig.grant().await;
     rig.lead_for(6_000).await;
     // A leader of an older version leaves entries in the log, and may have renewed the lease.
-    rig.rig.other_leader(|batch| drop(batch.put("t", b"older", b"leader").unwrap()));
+    rig.rig.other_leader(|batch| {
+        batch.put("t", b"older", b"leader").unwrap();
+    });
     assert_eq!(rig.remaining(id).await, Some(TTL_MILLIS));
     rig.ask(Ask::StoreIdleTimes(())).await.unwrap();
     rig.lead_for(0).await;
@@ -141,14 +143,17 @@ async fn an_idle_session_ends_although_no_leader_lasts_for_its_time_and_a_used_o
     let expire = || op(Kind::Session(SessionOperation::default()));
     let mut sequence = 0;
     while rig.has(TREE, &idle.key()) {
-        assert!(rig.now() <= 3 * TTL_MILLIS, "the idle session lives on");
+        assert!(rig.now() <= 5 * TTL_MILLIS, "the idle session lives on");
         rig.rig.other_leader(|_| {});
         rig.system(expire()).await.unwrap();
         let note = || rig.rig.consensus.engine.read().get("$sessions.idle", b"time").unwrap().map(|note| note.version);
-        let before = note();
-        rig.uptime_millis.fetch_add(500, Ordering::SeqCst);
-        let is_stored = || !rig.has(TREE, &idle.key()) || note() != before && rig.has("$sessions.idle", &used);
-        rig.rig.consensus.pump(until(is_stored)).await;
+        // The first note of a term may still be on its way, and then ends the first wait.
+        for _ in 0..2 {
+            let before = note();
+            rig.uptime_millis.fetch_add(500, Ordering::SeqCst);
+            let is_stored = || !rig.has(TREE, &idle.key()) || note() != before && rig.has("$sessions.idle", &used);
+            rig.rig.consensus.pump(until(is_stored)).await;
+        }
         // A transaction that changes nothing counts as a use too.
         sequence += 1;
         assert!(!rig.rig.run(rig.rig.gated(sequence)).await.unwrap().guards_held);
