@@ -51,11 +51,11 @@ def main(binary: str, *arguments: str) -> int:
     failures = 0
     for name in names or known:
         with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
-            rules, job = (etcd.RULES, etcd.JOB) if name == "etcd" else (RULES, "calamus")
+            rules, job = (etcd.RULES, etcd.JOB) if name == "etcd" else (RULES, {"job_name": "calamus"})
             rig = Rig(binary, Path(home), stack, rules, job)
             try:
                 wrong = etcd.try_alerts(rig) if name == "etcd" else try_fault(rig, name, "--busy" in arguments)
-                run_dashboard_queries(rig, job)
+                run_dashboard_queries(rig, job["job_name"])
             except (OSError, RuntimeError) as error:
                 wrong = [repr(error), (rig.home / "log").read_text()[-3000:]]
         alerts = " ".join(sorted(etcd.ALERTS)) if name == "etcd" else FAULTS[name][1]

@@ -40,14 +40,14 @@ def free_address() -> str:
 class Rig:
     """Prometheus runs with the rules' minutes turned into seconds. Their thresholds stay as they are."""
 
-    def __init__(self, binary: str, home: Path, stack: ExitStack, rules: str, job_name: str) -> None:
+    def __init__(self, binary: str, home: Path, stack: ExitStack, rules: str, job: dict[str, str]) -> None:
         self.binary, self.home, self.stack = binary, home, stack
         self.targets, self.scraped = home / "targets.json", list[str]()
         self.targets.write_text("[]")
         (home / "rules.yml").write_text(re.sub(r"""(\[|:|for"?: "?)(\d+)m\b""", r"\1\2s", rules))
-        job = {"job_name": job_name, "file_sd_configs": [{"files": [str(self.targets)]}]}
+        scrapes = {**job, "file_sd_configs": [{"files": [str(self.targets)]}]}
         intervals = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
-        config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [job]}
+        config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [scrapes]}
         (home / "prometheus.yml").write_text(json.dumps(config))
         self.address = free_address()
         files = ["--config.file=prometheus.yml", "--storage.tsdb.path=series"]
