@@ -39,6 +39,7 @@ type Options struct {
 // Cluster is three running members. They end with the test.
 type Cluster struct {
 	Members []*Member
+	network network
 	options Options
 	t       testing.TB
 }
@@ -58,8 +59,9 @@ func Start(t testing.TB, options Options) *Cluster {
 		cluster.Members = append(cluster.Members, member)
 		founders = append(founders, member.Name+"="+member.peerURL)
 	}
+	cluster.network.members = cluster.Members
 	for _, member := range cluster.Members {
-		member.relay = startRelay(t, member, cluster.Members)
+		cluster.network.listen(t, member)
 	}
 	for _, member := range cluster.Members {
 		arguments := append(cluster.flags(member), "--initial-cluster="+strings.Join(founders, ","))

@@ -59,8 +59,8 @@ func (c *Cluster) freeze(victim *Member) {
 
 // cut separates the victim from its peers. Clients still reach it.
 func (c *Cluster) cut(victim *Member) {
-	victim.relay.cut.Lock()
-	defer victim.relay.cut.Unlock()
+	mend := c.network.cutOff(victim)
+	defer mend()
 	c.awaitQuorumWithout(victim)
 	time.Sleep(outage)
 }

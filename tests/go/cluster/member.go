@@ -23,7 +23,6 @@ type Member struct {
 	peerURL           string
 	relayAddress      string
 	peerListenAddress string
-	relay             *relay
 	// client talks to this member alone.
 	client *clientv3.Client
 }

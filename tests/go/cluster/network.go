@@ -7,61 +7,78 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 )
 
-// A relay stands before a member's peer port. While the member, or the peer that has connected, is cut off, the relay
-// holds all bytes back and closes nothing, as a broken network does.
-type relay struct {
-	target  *Member
+// A network carries the connections between members. It can cut one member off: it then holds all bytes from and to
+// that member back, and closes nothing.
+type network struct {
 	members []*Member
-	// cut is locked for writing while the target is cut off.
-	cut sync.RWMutex
+	cut     atomic.Pointer[cut]
 }
 
-func startRelay(t testing.TB, target *Member, members []*Member) *relay {
+type cut struct {
+	victim *Member
+	mended chan struct{}
+}
+
+// cutOff separates the victim from its peers until the returned function is called.
+func (n *network) cutOff(victim *Member) func() {
+	mended := make(chan struct{})
+	n.cut.Store(&cut{victim, mended})
+	return func() {
+		n.cut.Store(nil)
+		close(mended)
+	}
+}
+
+// listen starts the relay that stands before a member's peer port.
+func (n *network) listen(t testing.TB, target *Member) {
 	listener, err := net.Listen("tcp", target.relayAddress)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = listener.Close() })
-	started := &relay{target: target, members: members}
 	go func() {
 		for {
 			incoming, err := listener.Accept()
 			if err != nil {
 				return
 			}
-			go started.serve(incoming)
+			go n.relay(incoming, target)
 		}
 	}()
-	return started
 }
 
-func (r *relay) serve(incoming net.Conn) {
+func (n *network) relay(incoming net.Conn, target *Member) {
 	defer incoming.Close()
-	ends := []*relay{r}
-	if caller := r.caller(incoming); caller != nil {
-		ends = append(ends, caller.relay)
+	// The search is slow, so it is left until there is a cut.
+	caller := sync.OnceValue(func() *Member { return n.caller(incoming) })
+	awaitLink := func() {
+		current := n.cut.Load()
+		if current != nil && (current.victim == target || current.victim == caller()) {
+			<-current.mended
+		}
 	}
-	awaitLink(ends)
-	outgoing, err := net.Dial("tcp", r.target.peerListenAddress)
+	awaitLink()
+	outgoing, err := net.Dial("tcp", target.peerListenAddress)
 	if err != nil {
 		return
 	}
 	defer outgoing.Close()
 	ended := make(chan struct{}, 2)
-	go pass(incoming, outgoing, ends, ended)
-	go pass(outgoing, incoming, ends, ended)
+	go pass(incoming, outgoing, awaitLink, ended)
+	go pass(outgoing, incoming, awaitLink, ended)
 	<-ended
 }
 
-func pass(from, to net.Conn, ends []*relay, ended chan<- struct{}) {
+func pass(from, to net.Conn, awaitLink func(), ended chan<- struct{}) {
 	defer func() { ended <- struct{}{} }()
 	buffer := make([]byte, 64<<10)
 	for {
 		count, err := from.Read(buffer)
-		awaitLink(ends)
+		awaitLink()
 		if err != nil {
 			return
 		}
@@ -71,19 +88,11 @@ func pass(from, to net.Conn, ends []*relay, ended chan<- struct{}) {
 	}
 }
 
-// awaitLink returns when neither end of a connection is cut off.
-func awaitLink(ends []*relay) {
-	for _, end := range ends {
-		end.cut.RLock()
-		end.cut.RUnlock() //lint:ignore SA2001 The lock is only waited for.
-	}
-}
-
 // caller returns the member whose process has opened this connection, or nil.
 // All members connect from 127.0.0.1, so only the kernel's table of sockets tells them apart.
-func (r *relay) caller(incoming net.Conn) *Member {
+func (n *network) caller(incoming net.Conn) *Member {
 	socket := fmt.Sprintf("socket:[%s]", callersInode(incoming))
-	for _, member := range r.members {
+	for _, member := range n.members {
 		descriptors, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", member.pid.Load()))
 		for _, descriptor := range descriptors {
 			if link, _ := os.Readlink(descriptor); link == socket {
