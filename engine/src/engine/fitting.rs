@@ -50,10 +50,11 @@ impl Engine {
         let store = self.core.store();
         let (usage, sizes) = (self.core.usage(&store), self.core.sizes());
         let with_journal = bytes.saturating_add(self.core.seed_journal_bytes(&store));
-        let needed = with_journal.saturating_add(sizes.space.high_bytes);
+        let space = self.core.space(&store);
+        let needed = with_journal.saturating_add(space.needed_bytes).saturating_add(sizes.space.high_bytes);
         let without_own_files = usage.free.saturating_add(usage.journal + usage.data);
         // At a worse level, another program has filled the disk, and may release it again.
-        let is_own_doing = self.core.space(&store).level <= SpaceLevel::NoGrowth;
+        let is_own_doing = space.level <= SpaceLevel::NoGrowth;
         is_own_doing && usage.free < needed && with_journal <= without_own_files
     }
 }

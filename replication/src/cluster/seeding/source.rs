@@ -23,6 +23,8 @@ use crate::types::plain_log_id_from_wire;
 const CHUNK_BYTES: usize = 1 << 20;
 /// The number of chunks buffered between the disk and the network.
 const CHUNKS_WAITING: usize = 1;
+/// A source whose checkpoint lags by more than this many bytes runs one before a new stream.
+const MOST_LAG_BYTES: u64 = 4 << 20;
 /// How long a lagging source waits to apply the requested entry.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
 /// How often a throttled source checks that its receiver is still connected.
@@ -73,8 +75,19 @@ fn refusal(error: &SeedError) -> Status {
     }
 }
 
+/// The receiver stores every frame after the checkpoint beside the pages. The checkpoint distance of a large disk can
+/// exceed a small receiver's whole disk.
+fn shorten_the_log(engine: &Engine) {
+    if engine.status().checkpoint_lag_bytes > MOST_LAG_BYTES
+        && let Err(error) = engine.checkpoint()
+    {
+        tracing::warn!(%error, "no checkpoint before seeding another node; the seed has more frames instead");
+    }
+}
+
 fn begin(engine: &Engine, hold_bytes: u64, request: &wire::SeedRequest) -> Result<SeedSource, Status> {
     let Some(resume) = &request.resume else {
+        shorten_the_log(engine);
         return Ok(engine.seed_source(hold_bytes).map_err(|error| refusal(&error))?.frames_beside());
     };
     let resume = resume_from_wire(engine, resume).map_err(Status::invalid_argument)?;
