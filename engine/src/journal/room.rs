@@ -123,8 +123,12 @@ impl JournalState {
         without_holes(to).saturating_sub(without_holes(from))
     }
 
-    fn written_end(&self) -> JournalPosition {
-        self.geometry.position(self.segments[self.segments.len() - 1].number, self.end_offset)
+    /// The bytes of disk from a position to the end of the last written group.
+    ///
+    /// A truncation block may fill the last segment. The end then has no position within a retained segment.
+    fn distance_to_end(&self, from: JournalPosition) -> u64 {
+        let start = self.geometry.position(self.segments[0].number, 0);
+        self.bytes_kept().saturating_sub(self.distance(start, from))
     }
 
     fn written_position(&self, index: LogIndex) -> Option<JournalPosition> {
@@ -174,7 +178,7 @@ impl JournalState {
             return 0;
         }
         // Unwritten frames have no position yet; `pending_bytes` counts them.
-        let written = self.written_position(next).map_or(0, |first| self.distance(first, self.written_end()));
+        let written = self.written_position(next).map_or(0, |first| self.distance_to_end(first));
         written + self.pending_bytes() as u64
     }
 }

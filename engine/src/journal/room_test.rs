@@ -54,6 +54,23 @@ fn segments_double_up_to_their_limit_and_keep_their_room_when_reopened() {
     assert_eq!((journal.allocated_bytes(), journal.distance(LogIndex(0), LogIndex(102))), before);
 }
 
+/// Opening writes a truncation block, which here takes the last bytes of the segment.
+#[test]
+fn a_segment_that_is_full_to_its_last_byte_is_measured() {
+    let folder = tempfile::tempdir().unwrap();
+    let options = || small(JournalMode::Inline);
+    let journal = Journal::create(Arc::new(RealDisk::new()), folder.path(), EMPTY, options()).unwrap();
+    let largest = journal.max_payload_bytes();
+    append(&journal, 1, &[largest]);
+    drop(journal);
+
+    let (journal, _) = Journal::open(Arc::new(RealDisk::new()), folder.path(), options()).unwrap();
+    let segment_bytes = options().segment_bytes;
+    assert_eq!(journal.stats().bytes_kept, segment_bytes);
+    let measured = journal.bytes_after(None);
+    assert!((largest as u64..segment_bytes).contains(&measured), "{measured}");
+}
+
 /// Has sparse files, and reports the same space for each.
 struct Sparse(SimDisk, u64);
 struct SparseFile(Arc<dyn DiskFile>, u64);
