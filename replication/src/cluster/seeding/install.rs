@@ -129,7 +129,10 @@ impl Job {
         let mut filling = self.filling().await.map_err(types::unavailable)?;
         tracing::info!(from = %self.from, at_least = %self.at_least, received = filling.received(), "this node seeds itself");
         let filled = self.fill(&mut filling).await;
-        if filling.is_gone() && filling.total() > 0 && self.engine.fits_only_in_place(filling.total()) {
+        // A node that has applied nothing would rejoin with the same empty files, again and again.
+        let has_data = applied.is_some();
+        let was_dropped = filling.is_gone() && filling.total() > 0;
+        if has_data && was_dropped && self.engine.fits_only_in_place(filling.total()) {
             let why = format!(
                 "{NO_SPACE_FOR_TWO_COPIES}: this node lags too far and must be seeded with {} MiB. Its own files are \
                  outdated; it rejoins without them once the other nodes have a quorum",
