@@ -66,7 +66,8 @@ pub struct EngineOptions {
     /// The maximum read rate of the [scrub](crate::engine::scrub). With 0, or without `background`, only
     /// [`Engine::scrub_now`](crate::Engine::scrub_now) scrubs.
     pub scrub_bytes_per_second: u64,
-    /// The target duration of a scrub pass. The maximum read rate may lengthen it.
+    /// The target duration of a scrub pass. The maximum read rate may lengthen it. The first pass after opening aims at
+    /// an hour at most.
     pub scrub_pass: Duration,
     /// How full the left page of a split gets, in percent. Replicas need not agree on it: only the leader splits.
     pub split_percent: u8,

@@ -32,6 +32,9 @@
 //! to a tenth more while the journal is busy. A running node finds damage within that time.
 //! [`ScrubStatus::expected_pass`] reports it.
 //!
+//! Nothing on disk records the progress, and the digest needs all pages in one process. So every start begins a new pass,
+//! and that first pass takes at most an hour, as far as `scrub_bytes_per_second` allows.
+//!
 //! The expected checksum of a page is known only once this process has written or read the page. So the first pass
 //! initially trusts a page that was stale *before* the start. At the end of the pass, the checksums of all pages must
 //! add up to the digest of the finished checkpoint. If they do not, some page is stale, but the scrub cannot tell which
@@ -217,7 +220,9 @@ impl Scrub {
         let store = core.store();
         let (started, done) = (Instant::now(), Cell::new(0));
         let total = pass::total_bytes(&store);
-        let pace = ScrubPace::new(total, core.options.scrub_pass, core.options.scrub_bytes_per_second);
+        let passes = self.state.lock().status.passes;
+        let target = pace::target_after(passes, core.options.scrub_pass);
+        let pace = ScrubPace::new(total, target, core.options.scrub_bytes_per_second);
         let throttle = |bytes: u64| {
             done.set(done.get() + bytes);
             self.progress(Some((done.get(), total)));

@@ -10,6 +10,16 @@ const LAG_PERMILLE: u64 = 100;
 /// The pause while the disk is busy.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// The longest target of the first pass after a start.
+const FIRST_PASS: Duration = Duration::from_secs(3600);
+
+/// The target duration of the pass that follows `passes` complete ones since the start.
+///
+/// Every start begins a new pass. The first is short, so that a node which restarts every night still completes it.
+pub(crate) fn target_after(passes: u64, configured: Duration) -> Duration {
+    if passes == 0 { configured.min(FIRST_PASS) } else { configured }
+}
+
 /// The measurements that [`ScrubPace`] decides on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScrubSample {

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::pace::{ScrubPace, ScrubSample};
+use super::pace::{ScrubPace, ScrubSample, target_after};
 
 const MIB: u64 = 1 << 20;
 
@@ -48,4 +48,12 @@ fn an_awaited_pass_never_pauses() {
     let pace = ScrubPace::new(1000 * MIB, Duration::from_secs(1000), MIB);
     assert_eq!(pace.wait(500 * MIB, &ScrubSample { busy: true, awaited: true, ..sample(0) }), None);
     assert_eq!(pace.wait(500 * MIB, &sample(400)), Some(Duration::from_secs(100)));
+}
+
+#[test]
+fn the_first_pass_after_a_start_takes_at_most_an_hour() {
+    let seconds = |passes, configured| target_after(passes, Duration::from_secs(configured)).as_secs();
+    assert_eq!(seconds(0, 86_400), 3600);
+    assert_eq!(seconds(0, 60), 60);
+    assert_eq!(seconds(1, 86_400), 86_400);
 }
