@@ -49,6 +49,8 @@ const TABLE: &[(Reactions, &[Refusal])] = &[
     // A write may have been committed.
     (PASSING, &[Refusal::TIMEOUT, Refusal::LEADER_FAILED]),
     (PASSING, &[Refusal::IMPORTING, Refusal::DELETING]),
+    // A change of the members would cost the quorum at this moment.
+    (PASSING, &[Refusal::UNHEALTHY]),
     // Only for a caller that requires a leader, and only when an election would be over. See `quorum.rs`.
     ([Retries, GivesUp, GivesUp, GivesUp, GivesUp, GivesUp], &[Refusal::NO_LEADER]),
     (AT_A_LIMIT, &[
@@ -77,7 +79,8 @@ const TABLE: &[(Reactions, &[Refusal])] = &[
     // An operator must act.
     (FINAL, &[
         Refusal::MEMBER_NOT_FOUND, Refusal::NOT_A_LEARNER, Refusal::LEARNER_BEHIND, Refusal::NOT_LEADER,
-        Refusal::BAD_TRANSFEREE, Refusal::IN_USE, Refusal::OTHER_IMPORT, Refusal::CORRUPT,
+        Refusal::BAD_TRANSFEREE, Refusal::IN_USE, Refusal::OTHER_IMPORT, Refusal::CORRUPT, Refusal::BAD_MEMBER_URLS,
+        Refusal::PEER_URL_EXISTS, Refusal::NOT_ENOUGH_STARTED, Refusal::TOO_MANY_LEARNERS,
     ]),
 ];
 
