@@ -89,6 +89,7 @@ pub fn translate(
         client_flags,
     };
     let mut arguments: Vec<String> = out.flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect();
+    arguments.push("--etcd-probes".to_owned());
     if given.is_on("enable-v2") {
         arguments.push("--etcd-v2".to_owned());
     }

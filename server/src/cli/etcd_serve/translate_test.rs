@@ -44,6 +44,7 @@ fn without_settings_it_has_the_defaults_of_etcd() {
     assert_has(&found, "--name=default --dir=default.etcd --listen=127.0.0.1:2380 --advertise=localhost:2380");
     assert_has(&found, "--etcd-listen=http://127.0.0.1:2379 --etcd-advertise=http://localhost:2379");
     assert_has(&found, "--election-timeout-ms=1000 --etcd-progress-ms=600000 --token-s=300");
+    assert_has(&found, "--etcd-probes");
     assert!(found.start.is_new && found.start.others().count() == 0 && found.notes.is_empty());
     let tuned = run("", &[("CALAMUS_ELECTION_TIMEOUT_MS", "300")], None).unwrap();
     assert!(!tuned.arguments.concat().contains("election"));

@@ -91,7 +91,7 @@ impl Machine {
         write!(socket, "GET {path} HTTP/1.1\r\nhost: probe\r\nconnection: close\r\n\r\n").unwrap();
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
-        response.starts_with("HTTP/1.1 200")
+        response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\nok\n")
     }
 }
 
