@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use calamus_etcd::snapshot::Backlog;
 
+use crate::access::ports::Ports;
 use crate::config::ServeConfig;
 use crate::failure::Failure;
 
@@ -66,7 +67,14 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
         (None, Some(address)) => format!("--endpoints {address}"),
         (None, None) => "--endpoints HOST:PORT".to_owned(),
     };
-    let flag = if config.etcd.is_on() { "" } else { ", with --etcd" };
+    let hides_etcd = Ports::load(config).is_ok_and(|ports| ports.hides_etcd);
+    let flag = if hides_etcd {
+        ", with the variable CALAMUS_ETCD=true until step 4 is done; it opens etcd's API to every caller of the own port"
+    } else if config.etcd.is_on() {
+        ""
+    } else {
+        ", with --etcd"
+    };
     let old_data = if has_database {
         "\n        This directory also holds a database of Calamus. To keep that, do only steps 2 and 3; to import, move \
          all its other files away on every member."
