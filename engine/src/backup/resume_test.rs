@@ -93,3 +93,24 @@ fn a_backup_that_cannot_resume_restarts_and_reports_why() {
     assert!(backups.list().expect("readable").leftovers.is_empty());
     assert!(backups.remove_leftover(&catalog.chains[0].full().backup_id()).is_err(), "no leftover");
 }
+
+#[test]
+fn a_backup_whose_parts_another_writer_has_removed_fails_and_leaves_nothing() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let time = TestClock::default();
+    let mut workload = BackupWorkload::new(new_engine(&disk, 9), 7);
+    let store = Arc::new(MapStore::default());
+    let options = BackupOptions { part_bytes: 4 << 10, compress: false, ..small() };
+    let backups = Backups::with(store.clone(), Arc::new(time.clone()), options);
+    for _ in 0..60 {
+        workload.step(&time);
+    }
+    workload.engine.checkpoint().unwrap();
+    let mut remove_all = |_| {
+        store.0.lock().clear();
+        ControlFlow::Continue(())
+    };
+    let result = backups.full(&workload.engine, &mut remove_all);
+    assert!(matches!(result, Err(BackupError::Taken(_))), "{result:?}");
+    assert!(store.0.lock().is_empty());
+}

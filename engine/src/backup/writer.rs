@@ -10,7 +10,7 @@
 //! 3. For a full backup, close the previous chain with an increment up to the end of this backup. That increment's id
 //!    sorts before this backup's, so after a crash this backup is still the newest and resumes. Doing this before
 //!    step 5 ensures that no crash leaves a gap between the chains.
-//! 4. Delete surplus parts of earlier attempts.
+//! 4. Delete surplus parts of earlier attempts. If a part is missing, remove the folder and fail.
 //! 5. Write the manifest. The backup now exists. After an earlier crash, it resumes and chooses a new end.
 //! 6. Delete `progress`. If a crash leaves it next to the manifest, it is ignored.
 //! 7. Discard the unfinished writes that killed processes have left in this backup and in older ones. No writer
@@ -282,10 +282,18 @@ impl Backups {
     /// Steps 4 to 7.
     fn publish(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let id = manifest.backup_id();
-        let parts = (1..=manifest.parts.len()).map(|number| id.part_name(number));
-        let keep: BTreeSet<String> = parts.chain([id.manifest_name(), id.progress_name()]).collect();
-        for object in self.store.list(&format!("{id}/"))?.into_iter().filter(|object| !keep.contains(&object.name)) {
-            self.store.delete(&object.name)?;
+        let mut keep: BTreeSet<String> = (1..=manifest.parts.len()).map(|number| id.part_name(number)).collect();
+        let objects = self.store.list(&format!("{id}/"))?;
+        let found: BTreeSet<String> = objects.into_iter().map(|object| object.name).collect();
+        // A writer that has finished a newer backup meanwhile takes this one for interrupted, and removes it.
+        let is_new = !found.contains(&id.manifest_name());
+        if is_new && !keep.is_subset(&found) {
+            self.remove(&id)?;
+            return Err(BackupError::Taken(id.to_string()));
+        }
+        keep.extend([id.manifest_name(), id.progress_name()]);
+        for surplus in found.difference(&keep) {
+            self.store.delete(surplus)?;
         }
         self.store.put(&id.manifest_name(), &manifest.encode())?;
         self.store.delete(&id.progress_name())?;
