@@ -17,8 +17,8 @@ use tempfile::{Builder, NamedTempFile};
 use crate::scratch::{is_of_this_user, lock_unused};
 
 const SUFFIX: &str = ".part";
-/// The length of the random part of a name.
-const RANDOM_BYTES: usize = 6;
+/// The letters and digits in the random part of a name. They are so many that no file of the user's has such a name.
+const RANDOM_BYTES: usize = 24;
 
 pub(super) struct UnnamedFile {
     file: File,
@@ -81,12 +81,16 @@ impl UnnamedFile {
     }
 }
 
+fn is_random_part(text: &str) -> bool {
+    text.len() == RANDOM_BYTES && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
 fn remove_abandoned(folder: &Path, prefix: &str) {
     let Ok(entries) = fs::read_dir(folder) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
         let random = name.to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(SUFFIX));
-        if random.is_none_or(|random| random.len() != RANDOM_BYTES) {
+        if !random.is_some_and(is_random_part) {
             continue;
         }
         // A copy is locked before its first byte is written.
@@ -129,7 +133,8 @@ mod tests {
         let unnamed = UnnamedFile::create(folder.path(), "test-").unwrap();
         unnamed.file().write_all(b"bytes").unwrap();
         let copy = unnamed.copy().unwrap();
-        let [abandoned, foreign] = ["test-a1B2c3.part", "test-monday-night.part"].map(|name| folder.path().join(name));
+        let abandoned = folder.path().join("test-a1B2c3d4E5f6g7H8i9J0k1L2.part");
+        let foreign = folder.path().join("test-monday.part");
         fs::write(&abandoned, "x").unwrap();
         fs::write(&foreign, "x").unwrap();
         UnnamedFile::create(folder.path(), "test-").unwrap();
