@@ -46,7 +46,7 @@ use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::peer::{self, address, clock};
 use crate::process::signals::ShutdownSignals;
-use crate::process::{log, output, parent, restart};
+use crate::process::{huge_pages, log, output, parent, restart};
 use crate::seeding::SeedPreference;
 use crate::services::admission::{Admission, Port};
 use crate::services::connections::{self, Connections};
@@ -93,6 +93,7 @@ pub fn run(config: &NodeConfig, gate: FaultGate) -> Result<(), Failure> {
 
 pub(crate) fn run_with(mut config: ServeConfig, gate: FaultGate) -> Result<(), Failure> {
     parent::tie();
+    huge_pages::fit_to(config.memory.memory_mib);
     if !restart::is_first_process() {
         restart::keep_name();
     }
