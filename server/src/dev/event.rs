@@ -96,7 +96,7 @@ fn hints(layout: &Layout) -> String {
     }
     if let Some(first) = layout.nodes.first() {
         let scheme = if layout.certs().is_some() { "https" } else { "http" };
-        text += &format!("Or open the console in a browser:\n  {scheme}://{}/\n", first.address);
+        text += &format!("Or open the console in a browser: {scheme}://{}/\n", first.address);
     }
     if let [first, _, _, ..] = &layout.nodes[..] {
         let pid_file = shell_path(&layout.node_dir(&first.name).join(crate::serve::PID_FILE));

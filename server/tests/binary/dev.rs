@@ -350,11 +350,18 @@ fn the_suggested_commands_work_as_printed_from_another_directory() {
     command.current_dir(temp.path());
     let mut dev = Process::spawn(command, &temp.path().join("log"));
     dev.line("readiness", |line| line.starts_with("The cluster is ready").then_some(()));
-    for expected in ["", "good morning", "n3", ""] {
+    let run_next = |dev: &mut Process, expected: &str| {
         let line = dev.line("a command", |line| line.strip_prefix("  ").map(str::to_owned));
         let output = shell(&line).output().unwrap();
         assert!(output.status.success() && stdout(&output).contains(expected), "{line}: {output:?}");
-    }
+        stdout(&output)
+    };
+    run_next(&mut dev, "");
+    run_next(&mut dev, "good morning");
+    let status = run_next(&mut dev, "n3");
+    let console = dev.line("the console", |line| Some(line.split_once("in a browser: http://")?.1.to_owned()));
+    assert!(status.contains(console.trim_end_matches('/')), "no node has the address {console}");
+    run_next(&mut dev, "");
     let restart = dev.line("the exit of n1", |line| Some(format!("exec {}", line.split_once("restart it with: ")?.1)));
     let _n1 = Node::listening(Process::spawn(shell(&restart), &temp.path().join("n1.log"))).when_ready();
     dev.stop(Signal::INT);
