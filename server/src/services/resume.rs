@@ -153,7 +153,7 @@ impl HttpBody for EndingBody {
                 Ok(trailers) => trailers,
                 Err(messages) => return Poll::Ready(Some(Ok(messages))),
             },
-            // A data frame holds whole messages, so trailers may follow any of them.
+            // This may cut a message that is sent in pieces. After gRPC's INTERNAL, etcd's client resumes too.
             Poll::Pending => {
                 let status = std::task::ready!(end.poll_unpin(cx));
                 let mut trailers = HeaderMap::new();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::{LayerOperation, Operation, SessionOperation};
+use calamus_proto::v1::{LayerOperation, Operation};
 use prost::Message;
 
 use super::session_rig_test::{SessionRig, options};
@@ -140,12 +140,10 @@ async fn an_idle_session_ends_although_no_leader_lasts_for_its_time_and_a_used_o
     let idle = SessionId(rig.rig.open(TTL_MILLIS).await.unwrap());
     rig.rig.session = rig.rig.open(TTL_MILLIS).await.unwrap();
     let used = rig.rig.session.to_be_bytes();
-    let expire = || op(Kind::Session(SessionOperation::default()));
     let mut sequence = 0;
     while rig.has(TREE, &idle.key()) {
         assert!(rig.now() <= 5 * TTL_MILLIS, "the idle session lives on");
-        rig.rig.other_leader(|_| {});
-        rig.system(expire()).await.unwrap();
+        rig.lead_for(0).await;
         let note = || rig.rig.consensus.engine.read().get("$sessions.idle", b"time").unwrap().map(|note| note.version);
         // The first note of a term may still be on its way, and then ends the first wait.
         for _ in 0..2 {

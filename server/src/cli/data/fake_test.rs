@@ -128,7 +128,10 @@ impl Fake {
             };
             OperationResult { kind: Some(kind) }
         };
-        let results = operations.into_iter().map(one).collect();
+        let results: Vec<_> = operations.into_iter().map(one).collect();
+        // As on a node, a delete that finds nothing has no txn id.
+        let found_nothing = [OperationResult { kind: Some(ResultKind::Delete(DeleteResult::default())) }];
+        let txn_id = if results == found_nothing { 0 } else { txn_id };
         let outcome = Outcome::Committed.into();
         TxnResponse { outcome, guards_held, txn_id, results, timeline: 1, results_dropped: false }
     }
