@@ -165,16 +165,21 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     let mut stream = open(&node, oldest.clone()).await.unwrap();
     let Event::Begin(_) = next(&mut stream).await else { panic!("the first event must be Begin") };
     let file = write_large_values(temp.path());
+    let load = || run_ok(&["load", file.to_str().unwrap(), "--tree", "t", "--key", "id", "--endpoints", &node.address]);
+    // No buffer holds two loads, so the watcher stalls before this position.
+    load();
+    load();
+    let now = WatchRequest { start: Some(Start::Now(WatchNow {})), ..WatchRequest::default() };
+    let Event::Begin(marker) = next(&mut open(&node, now).await.unwrap()).await else { panic!("no Begin") };
+    let beyond_the_watcher = marker.position.unwrap();
     let limit = std::time::Instant::now() + LIMIT;
     loop {
-        let output = run(&["load", file.to_str().unwrap(), "--tree", "t", "--key", "id", "--endpoints", &node.address]);
-        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-        let first = WatchPosition { txn_id: 1, ..WatchPosition::default() };
-        let request = WatchRequest { start: Some(Start::After(first)), ..WatchRequest::default() };
+        load();
+        let request = WatchRequest { start: Some(Start::After(beyond_the_watcher.clone())), ..WatchRequest::default() };
         if let Event::End(_) = next(&mut open(&node, request).await.unwrap()).await {
             break;
         }
-        assert!(std::time::Instant::now() < limit, "the journal's first segment is never recycled");
+        assert!(std::time::Instant::now() < limit, "the journal is never recycled");
     }
     let (mut received, mut reached) = (0, 0);
     let oldest = loop {
@@ -205,7 +210,7 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     assert!(matches!(next(&mut stream).await, Event::Transaction(_) | Event::Progress(_)));
 }
 
-/// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, each four times that size.
+/// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, of up to four times that size.
 fn write_large_values(dir: &Path) -> std::path::PathBuf {
     let file = dir.join("large.jsonl");
     let line = |id: u32| format!("{{\"id\":\"{id}\",\"text\":\"{}\"}}\n", "x".repeat(200_000));

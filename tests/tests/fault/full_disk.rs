@@ -163,7 +163,12 @@ async fn all_three() {
         fill(&cluster, node);
     }
     for node in 0..cluster.len() {
-        assert_eq!(short(&mut cluster, node).await.space_level, "deletes only");
+        // A node that is just starting a segment reports "full" until it has taken the space from its reserve.
+        until("the node accepts only deletes", LIMIT, async || {
+            cluster.assert_running();
+            cluster.status(node).await.filter(|status| status.space_level == "deletes only")
+        })
+        .await;
     }
     refused(&client, &mut ledger, &mut next).await;
     for node in 0..cluster.len() {
