@@ -192,10 +192,13 @@ async fn a_stalled_watch_pins_no_journal_and_reports_the_oldest_retained_positio
     let mut slow = client.watch("", WatchOptions { from: WatchFrom::Oldest, ..WatchOptions::default() });
     slow.next().await.expect("the first one is held");
     // The watch now stalls, and receives only as much as its flow control windows buffer.
-    let first = WatchOptions { from: WatchFrom::After(Position::after_txn(1)), ..WatchOptions::default() };
-    until("no node holds the beginning", LOAD_LIMIT, async || {
+    load.progress(250, LOAD_LIMIT).await;
+    let marker = until("a marker is written", LOAD_LIMIT, async || client.put("marker", "k", "v").await.ok()).await;
+    let from = WatchFrom::After(Position::after_txn(marker.txn_id));
+    let beyond_the_watch = WatchOptions { from, ..WatchOptions::default() };
+    until("no node holds the marker", LOAD_LIMIT, async || {
         load.progress(40, LOAD_LIMIT).await;
-        let held = client.watch("", first.clone()).next().await;
+        let held = client.watch("", beyond_the_watch.clone()).next().await;
         matches!(held, Err(WatchError::NotHeld { .. })).then_some(())
     })
     .await;
