@@ -66,9 +66,14 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
         let advice = "run each by itself, or put all operations into one: {\"operations\": [ ... ]}";
         return Err(at(second.line, "a second transaction begins here", advice));
     }
-    let description: Description = serde_json::from_slice(&quote_integers(&found.text)).map_err(|error| {
+    // Each copy of the text may have 16 MiB, so it goes before the operations take their memory.
+    drop(documents);
+    let first_line = found.line;
+    let quoted = quote_integers(&found.text);
+    drop(found);
+    let description: Description = serde_json::from_slice(&quoted).map_err(|error| {
         // serde_json counts lines from the start of the document.
-        let (line, text) = (found.line + error.line().max(1) as u64 - 1, error.to_string());
+        let (line, text) = (first_line + error.line().max(1) as u64 - 1, error.to_string());
         let what = text.rsplit_once(" at line ").map_or(text.as_str(), |(what, _)| what);
         // The syntax is already checked, so these serde_json messages would mislead.
         let what = match what {
@@ -82,6 +87,7 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
         let add_quotes = "keys and values are strings: put it in quotes, and write inner quotes as \\\"";
         at(line, what, if is_bare { add_quotes } else { FORM })
     })?;
+    drop(quoted);
     description.into_txn().map_err(|why| malformed(format!("{name}: {why}"), FORM))
 }
 

@@ -3,6 +3,7 @@
 //! A transaction may have 262,144 operations, and their JSON forms take many times the memory of the operations themselves.
 //! So each list is converted entry by entry, on the way in and on the way out.
 
+use std::collections::LinkedList;
 use std::marker::PhantomData;
 use std::num::NonZeroU32;
 
@@ -54,17 +55,19 @@ trait Form {
 }
 
 /// The converted entries of a list, or the index of the first that is wrong, and why.
-struct List<F: Form>(Result<Vec<F::Converted>, (usize, String)>);
+///
+/// A linked list frees each entry as it moves into the transaction. A vector would be a second copy of all of them.
+struct List<F: Form>(Result<LinkedList<F::Converted>, (usize, String)>);
 
 impl<F: Form> List<F> {
-    fn entries(self, name: &str) -> Result<Vec<F::Converted>, String> {
+    fn entries(self, name: &str) -> Result<LinkedList<F::Converted>, String> {
         self.0.map_err(|(index, why)| format!("{name}[{index}]: {why}"))
     }
 }
 
 impl<F: Form> Default for List<F> {
     fn default() -> Self {
-        List(Ok(Vec::new()))
+        List(Ok(LinkedList::new()))
     }
 }
 
@@ -88,7 +91,7 @@ impl<'de, F: Form + Deserialize<'de>> Visitor<'de> for ListVisitor<F> {
         while let Some(form) = forms.next_element::<F>()? {
             let Ok(entries) = &mut list.0 else { continue };
             match form.convert() {
-                Ok(entry) => entries.push(entry),
+                Ok(entry) => entries.push_back(entry),
                 Err(why) => list.0 = Err((entries.len(), why)),
             }
         }
