@@ -188,7 +188,7 @@ pub async fn accept_tls<S: Transport>(
     accepted.inspect_err(|error| failed_handshakes::report(from, at, &failed_handshakes::explain(error)))
 }
 
-/// Reads the greeting of HTTP/2, or enough to see that there is none.
+/// Reads the greeting of HTTP/2, or enough to see that the client sends something else.
 async fn read_greeting(transport: &mut Box<dyn Transport>) -> io::Result<Vec<u8>> {
     let mut greeting = Vec::with_capacity(GREETING.len());
     // Anything else is HTTP/1.1, or gets the error of that server.

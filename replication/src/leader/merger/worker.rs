@@ -424,7 +424,7 @@ impl Worker {
     }
 }
 
-/// The term of the last applied entry before those of `term`; `None` if there is none, or if it was purged long ago.
+/// The term of the last applied entry before those of `term`; `None` if no such entry exists, or if it was purged.
 fn term_before(engine: &Engine, term: Term) -> Option<Term> {
     let applied = engine.applied().log_id?;
     // Terms never fall along the log, so a binary search finds where `term` begins.

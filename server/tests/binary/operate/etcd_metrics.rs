@@ -78,7 +78,7 @@ async fn calls_are_counted_by_method_and_code_with_their_bytes() {
     let requests = futures::stream::iter([watch_request("z", "", 0)]);
     let mut watch = WatchClient::new(channel(&node)).watch(requests).await.unwrap().into_inner();
     next(&mut watch).await;
-    // The own API is none of etcd's traffic.
+    // Calls of Calamus' own API do not count as etcd's traffic.
     node.put("k", &"v".repeat(50_000));
 
     let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
