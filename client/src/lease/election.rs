@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::lock::{Lock, Queue, key_gone, value_key};
+use super::lock::{Contender, Joining, Lock, Queue, key_gone, value_key};
 use crate::{Failure, FailureKind, KeyRange, ReadError, Tree, Txn, TxnError, Watch, WatchError, WatchFrom};
 
 /// A named election. Created by [`Tree::election`].
@@ -57,6 +57,24 @@ impl Election {
         self.0.acquire(ttl, Some(value.as_ref())).await.map(Leadership)
     }
 
+    /// As [`Election::campaign`], with the description, the notice and the patience of [`Tree::lock_as`]. Returns `None`
+    /// if `give_up` completes first.
+    ///
+    /// # Errors
+    /// As [`Tree::lock`].
+    pub async fn campaign_as(
+        &self,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+        description: &str,
+        on_wait: impl FnMut(&[Contender]),
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Option<Leadership>, TxnError> {
+        let joining = Joining { description, value: Some(value.as_ref()) };
+        let lock = self.0.acquire_unless(ttl, joining, on_wait, give_up).await?;
+        Ok(lock.map(Leadership))
+    }
+
     /// The current leader, if there is one.
     ///
     /// # Errors
@@ -84,6 +102,11 @@ impl Leadership {
     /// The lock behind the leadership, with its [guard](Lock::guard), fencing number and [loss](Lock::lost).
     pub fn lock(&self) -> &Lock {
         &self.0
+    }
+
+    /// Takes the lock out. The value stays published for as long as the lock is held.
+    pub fn into_lock(self) -> Lock {
+        self.0
     }
 
     /// Publishes a new value.

@@ -52,10 +52,10 @@ pub struct Contender {
 
 /// What a contender writes when it joins the queue.
 #[derive(Clone, Copy, Default)]
-struct Joining<'a> {
-    description: &'a str,
+pub(super) struct Joining<'a> {
+    pub(super) description: &'a str,
     /// The value that it proclaims, in an election.
-    value: Option<&'a [u8]>,
+    pub(super) value: Option<&'a [u8]>,
 }
 
 /// The keys of one lock.
@@ -173,7 +173,7 @@ impl Queue {
         Ok(lock.expect("it never gives up"))
     }
 
-    async fn acquire_unless(
+    pub(super) async fn acquire_unless(
         &self,
         ttl: Duration,
         joining: Joining<'_>,

@@ -90,6 +90,8 @@ enum Command {
     KeepPrevious(data::previous::KeepPreviousArgs),
     /// Run a command while holding a lock.
     Lock(Box<data::lock::LockArgs>),
+    /// Run a command as the leader of an election, or show who leads.
+    Elect(Box<data::lock::elect::ElectArgs>),
     /// Becomes the command of `lock`.
     #[command(hide = true)]
     LockChild(data::lock::LockChildArgs),
@@ -153,6 +155,7 @@ fn run(command: Command) -> Result<Exit, Failure> {
         Command::Values(args) => common::block_on(data::values::run(*args)),
         Command::KeepPrevious(args) => common::block_on(data::previous::run(args)),
         Command::Lock(args) => common::block_on(data::lock::run(*args)),
+        Command::Elect(args) => common::block_on(data::lock::elect::run(*args)),
         Command::LockChild(args) => data::lock::run_child(&args),
         Command::Trees(args) => common::block_on(data::trees::run(args)),
         Command::Dump(args) => common::block_on(data::dump::run(*args)),

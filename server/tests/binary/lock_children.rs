@@ -127,6 +127,33 @@ fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
 }
 
 #[test]
+fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs() {
+    let bed = Bed::new();
+    let elect = ["elect", "l", "--endpoints", &bed.node.address];
+    let show = [&elect[..], &["--show"]].concat();
+    assert_eq!(run(&show).status.code(), Some(4));
+
+    let script = format!("{DETACH}; exec sleep 120");
+    let arguments = [&elect[..], &["--value", "first", "--ttl", "5", "--", "sh", "-c", &script]].concat();
+    let mut first = Process::start(&arguments, &bed.log("first.log"));
+    let worker: u32 = first.line("process ids", |line| line.strip_prefix("ids ")?.split_once(' ')?.0.parse().ok());
+    assert_eq!(run_ok(&show), "first\n");
+
+    let script = format!("kill -0 {worker} || echo alone; echo started; exec sleep 120");
+    let arguments = [&elect[..], &["--value", "second", "--", "sh", "-c", &script]].concat();
+    let mut second = Process::start(&arguments, &bed.log("second.log"));
+    second.wait_for_log(&format!("held by process {} on ", first.id()));
+    assert_eq!(run_ok(&show), "first\n");
+    first.signal(Signal::KILL);
+    assert_eq!(second.line("any text", |line| Some(line.to_owned())), "alone");
+    assert_eq!(run_ok(&show), "second\n");
+
+    assert_eq!(second.end(Signal::TERM).code(), Some(143));
+    assert_eq!(run(&show).status.code(), Some(4));
+    assert_eq!(run(&elect).status.code(), Some(2), "it needs a value and a command, or --show");
+}
+
+#[test]
 fn a_waiter_is_told_who_holds_the_lock() {
     let bed = Bed::new();
     let mut holder = bed.holder(&["--ttl", "600", "--kill-after", "0"], "exec sleep 120");

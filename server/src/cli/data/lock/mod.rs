@@ -24,12 +24,14 @@
 //!
 //! | file | role |
 //! | --- | --- |
+//! | `elect` | `calamus elect`: the same, with a value that others can read |
 //! | `queue` | waiting for the lock, and saying who holds it |
 //! | `holder` | the holder, while the command runs |
 //! | `keeper` | the keeper |
 //! | `link` | the messages between the two |
 //! | `family` | finding and ending descendants |
 
+pub(crate) mod elect;
 mod family;
 mod holder;
 mod keeper;
@@ -114,9 +116,14 @@ impl Forwarded {
 }
 
 pub(crate) async fn run(args: LockArgs) -> Result<Exit, Failure> {
+    hold(args, None).await
+}
+
+/// Takes the lock, runs the command, and releases the lock. In an election, `value` is published meanwhile.
+async fn hold(args: LockArgs, value: Option<&[u8]>) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
     let mut signals = Forwarded::new()?;
-    let lock = queue::take(&args, &client, &mut signals).await?;
+    let lock = queue::take(&args, value, &client, &mut signals).await?;
     let ending = holder::supervise(&args, &lock, &mut signals).await;
 
     let lost = format!("the lock {:?} was lost", args.name);

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
-use calamus_client::{Client, Contender, Lock, Tree};
+use calamus_client::{Client, Contender, Leadership, Lock, Tree};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,8 +28,13 @@ const QUIET_IN_LOG: Duration = Duration::from_secs(8);
 const QUIET_IN_TERMINAL: Duration = Duration::from_secs(1);
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 
-/// Waits for the lock. Exits if a signal arrives meanwhile.
-pub(super) async fn take(args: &LockArgs, client: &Client, signals: &mut Forwarded) -> Result<Lock, Failure> {
+/// Waits for the lock, and publishes `value` with it in an election. Exits if a signal arrives meanwhile.
+pub(super) async fn take(
+    args: &LockArgs,
+    value: Option<&[u8]>,
+    client: &Client,
+    signals: &mut Forwarded,
+) -> Result<Lock, Failure> {
     let tree = client.tree(&args.tree);
     let not_run = format!("the lock {:?} was not taken, and the command did not run", args.name);
     let mut give_up = pin!(give_up(args, signals));
@@ -40,8 +45,15 @@ pub(super) async fn take(args: &LockArgs, client: &Client, signals: &mut Forward
     let ttl = Duration::from_secs_f64(args.ttl);
     let description = describe_self(args);
     let patience = async { interrupted = give_up.as_mut().await };
+    let acquire = async {
+        let Some(value) = value else {
+            return tree.lock_as(&args.name, ttl, &description, on_wait, patience).await;
+        };
+        let leadership = tree.election(&args.name).campaign_as(value, ttl, &description, on_wait, patience).await?;
+        Ok(leadership.map(Leadership::into_lock))
+    };
     let taken = tokio::select! {
-        taken = tree.lock_as(&args.name, ttl, &description, on_wait, patience) => taken,
+        taken = acquire => taken,
         never = report_holders(&tree, &args.name, &ahead) => match never {},
     };
     let mut ahead = ahead.into_inner();
