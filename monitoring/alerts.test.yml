@@ -113,6 +113,16 @@ tests:
     promql_expr_test:
       - *calm
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDiskFilling"}', value: 1}]}
+  - name: a small volume has room, until it becomes short
+    interval: 1m
+    input_series:
+      - {series: 'calamus_disk_size_bytes{job="calamus", instance="n1"}', values: '256000000x30'}
+      - {series: 'calamus_disk_free_bytes{job="calamus", instance="n1"}', values: '100000000x9 50000000x20'}
+      - {series: 'calamus_data_bytes{job="calamus", instance="n1"}', values: '100000000x30'}
+      - {series: 'calamus_disk_space_level{job="calamus", instance="n1"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDiskFilling"}', value: 1}]}
   - name: space runs out
     interval: 1m
     input_series:

@@ -75,7 +75,9 @@ groups:
           summary: "{{ $labels.job }} refuses {{ $value | humanize }} calls a second as {{ $labels.result }}."
           runbook: docs/operations/alerts.md#calamuscallsrefused
       - alert: CalamusDiskFilling
-        expr: calamus_disk_free_bytes < 4 * 2^30 + calamus_data_bytes / 4 and calamus_disk_space_level == 0
+        expr: >
+          calamus_disk_free_bytes < 4 * 2^30 + calamus_data_bytes / 4 and calamus_disk_space_level == 0
+          unless calamus_disk_free_bytes >= calamus_disk_size_bytes / 8 + calamus_data_bytes / 4
         for: 5m
         labels: {severity: warning}
         annotations:

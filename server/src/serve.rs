@@ -164,6 +164,7 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     let (connections, reloads) = (Connections::new(files), signals.reload.clone());
     let counted = connections.clone();
     let monitor = Monitor::new(&node, &access, targets.clone(), runs.clone(), move || counted.count());
+    monitor.dir.get_or_init(|| config.dir.clone());
     reload::apply_at_start(&monitor, config);
     let (routes, health) = services::routes_with(&monitor, wishes.clone())
         .await

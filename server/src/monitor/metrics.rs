@@ -30,7 +30,8 @@ impl Monitor {
         self.node_metrics(&mut page, &status);
         self.log_metrics(&mut page, &status);
         self.write_metrics(&mut page);
-        storage_metrics(&mut page, &status, &engine);
+        let disk_bytes = self.dir.get().and_then(|dir| process::file_system_bytes(dir));
+        storage_metrics(&mut page, &status, &engine, disk_bytes);
         repair_metrics(&mut page, &status);
         self.backup_metrics(&mut page);
         self.client_metrics(&mut page);
@@ -197,7 +198,7 @@ impl Monitor {
     }
 }
 
-fn storage_metrics(page: &mut Page, status: &NodeStatus, engine: &EngineStatus) {
+fn storage_metrics(page: &mut Page, status: &NodeStatus, engine: &EngineStatus, disk_bytes: Option<u64>) {
     let (space, oldest) = (&engine.space, engine.oldest_reader.as_ref());
     let levels = [SpaceLevel::NoGrowth, SpaceLevel::DeletesOnly, SpaceLevel::Full];
     metrics! { page;
@@ -215,6 +216,7 @@ fn storage_metrics(page: &mut Page, status: &NodeStatus, engine: &EngineStatus) 
         "calamus_oldest_snapshot_age_seconds" = oldest.map_or(Duration::ZERO, |reader| reader.age), "The age of the oldest snapshot. No checkpoint passes it.";
         "calamus_tree_mutations_total" = engine.tree_mutations, "The changes that this node has executed. A follower executes none.";
         "calamus_void_records_total" = engine.void_records, "The records that were skipped, because they did not build on the applied state.";
+        "calamus_disk_size_bytes" = disk_bytes.map_or(f64::NAN, |size| size as f64), "The size of the node's file system.";
         "calamus_disk_free_bytes" = space.free_bytes.map_or(f64::NAN, |free| free as f64), "The free space on the node's file system.";
         "calamus_disk_reserve_bytes" = space.reserve_bytes, "The space that the node has set aside.";
         "calamus_disk_needed_bytes" = space.needed_bytes, "The space that accepted writes may still need.";

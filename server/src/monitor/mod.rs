@@ -21,6 +21,7 @@ mod metrics;
 mod process;
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -50,6 +51,8 @@ pub struct Monitor {
     pub etcd: OnceLock<calamus_etcd::Etcd>,
     /// Set if the node has a memory budget.
     pub memory: OnceLock<memory::Memory>,
+    /// The node's directory, once it is known.
+    pub dir: OnceLock<PathBuf>,
     /// Whether a plain `/livez` or `/readyz` gets etcd's answer.
     pub has_etcd_probes: AtomicBool,
     pub calls: Arc<Calls>,
@@ -83,6 +86,7 @@ impl Monitor {
             watches: Watches::new(node.clone()),
             etcd: OnceLock::new(),
             memory: OnceLock::new(),
+            dir: OnceLock::new(),
             has_etcd_probes: AtomicBool::new(false),
             calls: Arc::default(),
             not_ready: Arc::default(),

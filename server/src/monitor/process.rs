@@ -1,6 +1,7 @@
 //! What the kernel knows of this process, from `/proc` (see proc(5)). Without `/proc`, the figures are 0.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
@@ -22,6 +23,13 @@ pub fn memory() -> [u64; 2] {
     let kib =
         |name| status.lines().find_map(|line| line.strip_prefix(name)?.trim_end_matches("kB").trim().parse().ok());
     ["VmRSS:", "RssAnon:"].map(|name| kib(name).unwrap_or(0u64) << 10)
+}
+
+/// The size of the file system that holds `dir`. Some, such as ramfs, report none.
+pub fn file_system_bytes(dir: &Path) -> Option<u64> {
+    let stat = rustix::fs::statvfs(dir).ok()?;
+    let bytes = stat.f_blocks.saturating_mul(stat.f_frsize);
+    (bytes > 0).then_some(bytes)
 }
 
 /// The open files, and their limit.
