@@ -98,3 +98,32 @@ impl SignatureVerificationAlgorithm for OverOriginal<'_> {
         self.algorithm.signature_alg_id()
     }
 }
+
+#[cfg(all(test, feature = "pki"))]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+
+    use super::*;
+
+    /// The signature covers `signed_originally`, so a stand-in must never say anything else about its holder.
+    #[test]
+    fn damage_never_panics_and_a_stand_in_keeps_its_subject_and_key() {
+        let mut parameters = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let whole = parameters.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+        let mut rewritten = 0;
+        for place in 0..whole.len() {
+            for byte in [0, 1, 0x30, 0x80, 0xa0, 0xff, !whole[place]] {
+                let mut bytes = whole.clone();
+                bytes[place] = byte;
+                let Some(stand_in) = StandIn::rewrite(&bytes) else { continue };
+                let Ok((_, parsed)) = X509Certificate::from_der(&stand_in.der) else { continue };
+                let (_, original) = X509Certificate::from_der(&bytes).unwrap();
+                assert_eq!(parsed.subject().as_raw(), original.subject().as_raw(), "byte {byte} at {place}");
+                assert_eq!(parsed.public_key().raw, original.public_key().raw, "byte {byte} at {place}");
+                rewritten += 1;
+            }
+        }
+        assert!(rewritten > whole.len(), "only {rewritten} certificates got a stand-in");
+    }
+}

@@ -246,6 +246,26 @@ mod tests {
     }
 
     #[test]
+    fn no_bytes_make_the_reader_panic_or_allocate_more_than_the_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("0.wal");
+        let whole = [frame(6, PUT), frame(7, PUBLISH)].concat();
+        for place in 0..whole.len() {
+            for byte in [0, 1, 0x0b, 0x7f, 0x80, 0xff, !whole[place]] {
+                let mut bytes = whole.clone();
+                bytes[place] = byte;
+                std::fs::write(&path, bytes).unwrap();
+                let mut entries = 0;
+                let read = read_entries(&path, |entry| {
+                    write_in(entry);
+                    entries += 1;
+                });
+                assert!(read.is_ok() && entries <= 2, "byte {byte} at {place}");
+            }
+        }
+    }
+
+    #[test]
     fn a_log_that_cannot_be_read_to_its_end_never_passes() {
         let torn = frame(6, PUT)[..12].to_vec();
         assert_eq!(lacking(std::slice::from_ref(&torn)).unwrap(), 1);
