@@ -137,7 +137,7 @@ impl Ports {
         let metrics_have_tls = ports.metrics.iter().any(|(_, tls)| tls.is_some());
         if ports.client_tls.is_some() && ports.etcd.is_empty() && (config.etcd.is_on() || !metrics_have_tls) {
             let next = "add --etcd-listen; the node's own port takes --certs, or --peer-cert-file";
-            return Err(misfit("--cert-file protects the addresses of --etcd-listen, and there is none", next));
+            return Err(misfit("--cert-file protects only the addresses of --etcd-listen, which is not set", next));
         }
         let clients_have_tls = ports.etcd.iter().any(|port| port.door.tls().is_some());
         ports.hides_etcd = clients_have_tls && ports.identifying_tls().is_none() && !config.etcd.etcd;
